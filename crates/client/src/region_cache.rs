@@ -145,7 +145,7 @@ impl RegionCache {
         }
         if end.is_empty() {
             // No key is that long, and none sorts behind it.
-            return Located::Ask(Question::RegionOf(vec![0xff; limits::KEY_BYTES_MAX + 1].into()));
+            return Located::Ask(Question::RegionOf(vec![0xff; limits::BOUND_BYTES_MAX].into()));
         }
         // The scheduler finds regions by a key inside. `end` itself is inside, unless it is a region's first key.
         let end = Bytes::copy_from_slice(end);

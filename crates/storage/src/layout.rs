@@ -20,8 +20,6 @@ const RAW_END: &[u8] = b"s";
 const TXN_PREFIX: u8 = b'x';
 /// The first byte and the keyspace id.
 const KEYSPACE_PREFIX_BYTES: usize = 4;
-/// Longest bound of a range: clients make the key after `k` by appending a zero byte.
-const BOUND_BYTES_MAX: usize = limits::KEY_BYTES_MAX + 1;
 
 /// How the keys of a cluster lie in its stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,7 +172,7 @@ fn check_key_bytes(user_key: &[u8]) -> Result<()> {
 }
 
 fn check_bound(bound: &[u8]) -> Result<()> {
-    if BOUND_BYTES_MAX < bound.len() {
+    if limits::BOUND_BYTES_MAX < bound.len() {
         Err(Error::KeyTooLarge { size: bound.len() })
     } else {
         Ok(())

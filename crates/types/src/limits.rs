@@ -9,6 +9,10 @@ const MIB: usize = 1 << 20;
 /// still fit into the engines' 65,535 bytes.
 pub const KEY_BYTES_MAX: usize = 8 * KIB;
 
+/// Longest bound of a range. Scans go on where a region ends, which may be at an encoded key even among raw data; and clients make
+/// the key after `k` by appending a zero byte.
+pub const BOUND_BYTES_MAX: usize = crate::key::encoded_len(KEY_BYTES_MAX) + 1;
+
 /// Largest value. A put of it, with its key and framing, is one log entry and fits into one message.
 pub const VALUE_BYTES_MAX: usize = 8 * MIB - 64 * KIB;
 
@@ -89,6 +93,10 @@ pub const WRITE_BATCH_BYTES_MAX: usize = 4 * MIB;
 
 /// Commands of one BatchCommands stream that may be under way at once. The others are told that the store is busy.
 pub const STREAM_COMMANDS_MAX: usize = 16 * KIB;
+
+/// Messages of one BatchCommands stream that wait for memory to be decoded. Beyond them the stream is not read: those that are
+/// too small to be counted take 4 MiB.
+pub const STREAM_MESSAGES_WAITING_MAX: usize = 64;
 
 /// Answers of one BatchCommands message: packed until the queue is empty or this many are there.
 pub const STREAM_ANSWERS_MAX: usize = 256;

@@ -9,12 +9,17 @@ use proto::kvrpcpb::{
 use storage::Error;
 use txn::{commands::DeleteKeys, mvcc};
 use types::{
-    ApiVersion, Bytes, KeyRange, Region, RegionError, RequestContext, key,
+    ApiMode, Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, key,
     limits::{KEY_BYTES_MAX, RETRY_STOPPED_AFTER, SPLIT_REGIONS_MAX},
 };
 
 use super::kv::KvService;
-use crate::{convert, convert::context, errors::Answer, placement::orders::split_children};
+use crate::{
+    convert,
+    convert::context,
+    errors::Answer,
+    placement::{PlacementError, orders::split_children},
+};
 
 /// Keys that one step of a deletion removes, and about how many changes it proposes at once.
 const DELETED_AT_ONCE: usize = 256;
@@ -98,8 +103,6 @@ impl KvService {
             true => vec![request.split_key],
             false => request.split_keys,
         };
-        let is_stored_as_is = request.is_raw_kv && context.api_version != ApiVersion::V2;
-        let stored = |name: Bytes| if is_stored_as_is { name } else { key::encode(&name) };
         if keys.iter().any(Bytes::is_empty) {
             let error = Error::InvalidRequest("an empty key is no key to split at".to_owned());
             return SplitRegionResponse::failed(&error);
@@ -107,7 +110,11 @@ impl KvService {
         if let Some(key) = keys.iter().find(|key| KEY_BYTES_MAX < key.len()) {
             return SplitRegionResponse::failed(&Error::KeyTooLarge { size: key.len() });
         }
-        let keys = keys.into_iter().map(stored).collect();
+        let keys = match self.may_hold_plain_keys().await {
+            Ok(true) if request.is_raw_kv => keys,
+            Ok(_) => keys.iter().map(|name| key::encode(name)).collect(),
+            Err(error) => return SplitRegionResponse::failed(&error),
+        };
         match self.known(pin!(self.split(&context, keys))).await {
             Ok(regions) => {
                 // Whoever hears of the regions may ask the scheduler for them.
@@ -123,6 +130,19 @@ impl KvService {
         }
     }
 
+    /// Whether this cluster may store keys unencoded. In other clusters no client could decode a region bound that is a plain key.
+    async fn may_hold_plain_keys(&self) -> Result<bool, Error> {
+        let held = match (self.storage().ident().api, self.storage().key_mode()) {
+            (ApiMode::V2, _) => return Ok(false),
+            // The first write may have gone to another store.
+            (ApiMode::V1, None) => {
+                self.placement().cluster_state().await.map_err(no_scheduler)?.key_mode
+            }
+            (_, held) => held,
+        };
+        Ok(held != Some(KeyMode::Txn))
+    }
+
     async fn split(
         &self,
         context: &RequestContext,
@@ -136,10 +156,13 @@ impl KvService {
             let reason = format!("a region is cut at {SPLIT_REGIONS_MAX} keys at most at once");
             return Err(Error::InvalidRequest(reason));
         }
-        let children = split_children(self.placement(), &region, keys).await.map_err(|error| {
-            let reason = format!("the scheduler gives no ids for new regions: {error}");
-            RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }
-        })?;
+        let children =
+            split_children(self.placement(), &region, keys).await.map_err(no_scheduler)?;
         self.storage().split(&region, children).await
     }
+}
+
+fn no_scheduler(error: PlacementError) -> RegionError {
+    let reason = format!("a split needs the scheduler: {error}");
+    RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }
 }

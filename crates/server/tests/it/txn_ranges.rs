@@ -11,7 +11,7 @@ use proto::{
         batch_commands_response::response::Cmd as Reply,
     },
 };
-use types::{ApiMode, Code, key, limits};
+use types::{ApiMode, Code, KeyRange, key, limits};
 
 use crate::{
     common::{cluster, context, tikv},
@@ -175,4 +175,40 @@ async fn raw_keys_are_split_as_they_are_stored() {
         assert_eq!((answer.region_error.as_ref(), answer.errors.len()), (None, 0));
         assert_eq!(answer.regions[1].start_key, stored);
     }
+}
+
+#[tokio::test]
+async fn a_raw_scan_goes_on_behind_the_longest_encoded_split_key() {
+    let server = cluster(ApiMode::V1).await;
+    let split = SplitRegionRequest {
+        context: Some(context(&server, b"m").await),
+        split_keys: vec![vec![b'm'; limits::KEY_BYTES_MAX].into()],
+        ..SplitRegionRequest::default()
+    };
+    let answer = tikv(&server).await.split_region(split).await.unwrap().into_inner();
+    assert!(limits::KEY_BYTES_MAX < answer.regions[1].start_key.len());
+    let endpoints = [server.ready().scheduler.unwrap().to_string()];
+    let raw = client::Client::connect(endpoints, client::Options::default()).await.unwrap().raw();
+    for key in ["a", "z"] {
+        raw.put(key, "v").await.unwrap();
+    }
+    for direction in [client::Direction::Forward, client::Direction::Reverse] {
+        assert_eq!(raw.scan_with(KeyRange::all(), 9, direction, true).await.unwrap().len(), 2);
+    }
+    raw.delete_range(KeyRange::new("a", "zz")).await.unwrap();
+    assert_eq!(raw.get("z").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn transactional_data_are_cut_at_encoded_keys_whatever_the_request_says() {
+    let server = cluster(ApiMode::V1).await;
+    Txn::at(&server, b"a").await.put(10, 11, &["a"], "v").await;
+    let split = SplitRegionRequest {
+        context: Some(context(&server, b"m").await),
+        split_keys: vec!["m".into()],
+        is_raw_kv: true,
+        ..SplitRegionRequest::default()
+    };
+    let answer = tikv(&server).await.split_region(split).await.unwrap().into_inner();
+    assert_eq!(answer.regions[1].start_key, key::encode(b"m"));
 }
