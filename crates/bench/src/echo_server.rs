@@ -113,12 +113,11 @@ impl Tikv for Echo {
 
     async fn batch_commands(
         &self,
-        request: Request<Streaming<BatchCommandsRequest>>,
+        request: Request<Streaming<proto::Batch>>,
     ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
         let echo = self.clone();
-        let answers = request
-            .into_inner()
-            .map(move |message| message.map(|message| echo.answer_all(message)));
+        let answers =
+            request.into_inner().map(move |message| Ok(echo.answer_all(message?.decode()?)));
         Ok(Response::new(Box::pin(answers)))
     }
 }

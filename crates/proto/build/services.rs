@@ -23,9 +23,8 @@ const MANY: &[(&str, &str)] = &[
     (".kvrpcpb.ScanResponse", "pairs: 2"),
 ];
 
-/// Requests that have others in them, given with the function of `src/count.rs` that counts their fields.
-const NESTED: &[(&str, &str)] =
-    &[(".tikvpb.BatchCommandsRequest", "crate::count::fields_of_batch")];
+/// The request that servers get undecoded, as the `Batch` of `src/batch.rs`.
+const BATCH: &str = ".tikvpb.BatchCommandsRequest";
 
 /// Writes a module `x_server` and a module `x_client` for each service `X`.
 #[derive(Default)]
@@ -59,9 +58,7 @@ impl Generator {
                 let large = LARGE.iter().find(|(message, _)| message == on_wire);
                 let many = MANY.iter().find(|(message, _)| message == on_wire);
                 let field = large.or(many).map_or(String::new(), |(_, field)| format!(", {field}"));
-                let nested = NESTED.iter().find(|(message, _)| message == on_wire);
-                let count = nested.map_or(String::new(), |(_, count)| format!("; {count}"));
-                *out += &format!("crate::wire::message!({rust}{field}{count});\n");
+                *out += &format!("crate::wire::message!({rust}{field});\n");
             }
             if streaming && self.streamed.insert(on_wire.clone()) {
                 *out += &format!("crate::wire::streamed!({rust});\n");
@@ -104,7 +101,11 @@ fn kind(method: &Method) -> &'static str {
 
 /// What a server's method takes and what it returns.
 fn server_types(method: &Method) -> (String, String) {
-    let (request, answer) = (inside(&method.input_type), inside(&method.output_type));
+    let request = match &*method.input_proto_type {
+        BATCH => "crate::Batch".to_owned(),
+        _ => inside(&method.input_type),
+    };
+    let answer = inside(&method.output_type);
     (
         if method.client_streaming { format!("Streaming<{request}>") } else { request },
         if method.server_streaming { format!("BoxStream<{answer}>") } else { answer },

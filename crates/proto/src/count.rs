@@ -1,21 +1,17 @@
 //! How many fields a request has, seen before it is read: in memory an empty command takes three hundred times what it takes on
 //! the wire.
 
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
 
 /// Smaller requests are not looked at.
-const BYTES_MIN: usize = 64 << 10;
+pub(crate) const BYTES_MIN: usize = 16 << 10;
 
 /// Fields of one request, lists included. At some hundred bytes each they take 30 MiB.
-const FIELDS_MAX: usize = 256 << 10;
+pub(crate) const FIELDS_MAX: usize = 256 << 10;
 
-/// So many fields take as much as a command of a batch.
-const FIELDS_OF_COMMAND: usize = 8;
-
-/// The fields of a message that is not read yet: their numbers, and the bytes of those that have some. They end where the message
-/// is damaged, which whoever reads it will say.
-struct Fields<'a>(&'a [u8]);
+/// The fields of an undecoded message: their numbers and their content. The iterator stops in front of a damaged field.
+pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
     type Item = (u32, &'a [u8]);
@@ -24,15 +20,17 @@ impl<'a> Iterator for Fields<'a> {
         if self.0.is_empty() {
             return None;
         }
-        let (number, kind) = decode_key(&mut self.0).ok()?;
+        let mut rest = self.0;
+        let (number, kind) = decode_key(&mut rest).ok()?;
         let length = match kind {
-            WireType::Varint => decode_varint(&mut self.0).map(|_| 0).ok()?,
-            WireType::SixtyFourBit => 8,
-            WireType::ThirtyTwoBit => 4,
-            WireType::LengthDelimited => usize::try_from(decode_varint(&mut self.0).ok()?).ok()?,
-            WireType::StartGroup | WireType::EndGroup => return None,
+            WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+            _ => {
+                let mut after = rest;
+                skip_field(kind, number, &mut after, DecodeContext::default()).ok()?;
+                rest.len() - after.len()
+            }
         };
-        let (content, rest) = self.0.split_at_checked(length)?;
+        let (content, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
         Some((number, content))
     }
@@ -43,24 +41,22 @@ pub(crate) fn fields(message: &[u8]) -> usize {
     Fields(message).count()
 }
 
-/// The fields of all commands of a `BatchCommandsRequest`, which has the commands in its first field.
-pub(crate) fn fields_of_batch(message: &[u8]) -> usize {
-    let requests = Fields(message).filter(|&(number, _)| number == 1);
-    let commands = |request| Fields(request).map(|(_, command)| fields(command)).sum::<usize>();
-    requests.map(|(_, request)| FIELDS_OF_COMMAND + commands(request)).sum()
+/// Refuses a request that would take much more memory than it has bytes. Returns its fields; 0 for a small one.
+pub(crate) fn check(message: &[u8]) -> Result<usize, Status> {
+    if message.len() < BYTES_MIN {
+        return Ok(0);
+    }
+    match fields(message) {
+        fields if FIELDS_MAX < fields => Err(Status::out_of_range(too_many(fields))),
+        fields => Ok(fields),
+    }
 }
 
-/// Refuses a request that would take much more memory than it has bytes.
-pub(crate) fn check(message: &[u8], count: fn(&[u8]) -> usize) -> Result<(), Status> {
-    if message.len() < BYTES_MIN {
-        return Ok(());
-    }
-    match count(message) {
-        fields if FIELDS_MAX < fields => Err(Status::out_of_range(format!(
-            "the request has {fields} fields, at most {FIELDS_MAX} are allowed: ask for less at once"
-        ))),
-        _ => Ok(()),
-    }
+/// Why a request with so many fields is refused.
+pub(crate) fn too_many(fields: usize) -> String {
+    format!(
+        "the request has {fields} fields, at most {FIELDS_MAX} are allowed: ask for less at once"
+    )
 }
 
 #[cfg(test)]
@@ -70,11 +66,7 @@ mod tests {
     use super::*;
     use crate::{
         Wire,
-        kvrpcpb::{KvPair, PrewriteRequest, RawBatchPutRequest, RawGetRequest},
-        tikvpb::{
-            BatchCommandsRequest,
-            batch_commands_request::{Request, request::Cmd},
-        },
+        kvrpcpb::{KvPair, PrewriteRequest, RawBatchPutRequest},
     };
 
     #[test]
@@ -90,26 +82,15 @@ mod tests {
         for cut in 0..message.len() {
             assert!(fields(&message[..cut]) < 11);
         }
-        let get = RawGetRequest { key: "k".into(), cf: "lock".to_owned(), ..Default::default() };
-        let request = Request { cmd: Some(Cmd::RawGet(get)) };
-        let batch = BatchCommandsRequest {
-            request_ids: vec![1; 100],
-            requests: vec![request; 100],
-            ..BatchCommandsRequest::default()
-        };
-        assert_eq!(fields_of_batch(&batch.encode_to_vec()), 100 * (FIELDS_OF_COMMAND + 2));
+        // The decoder passes over an unknown group, so the count must not end there.
+        assert_eq!(fields(&[&[0x7b, 8, 1, 0x7c][..], &message].concat()), 12);
     }
 
     #[test]
     fn small_requests_that_would_be_large_in_memory_are_refused_before_they_are_read() {
-        // Each is the field of a message without content.
-        let empty = |count: usize| [10, 0].repeat(count);
         let is_refused = |result: Result<_, Status>| {
             result.is_err_and(|status| status.code() == tonic::Code::OutOfRange)
         };
-        let batch = |count| BatchCommandsRequest::parse_request(empty(count).into()).map(drop);
-        assert!(batch(FIELDS_MAX / FIELDS_OF_COMMAND).is_ok());
-        assert!(is_refused(batch(FIELDS_MAX / FIELDS_OF_COMMAND + 1)));
         let prewrite =
             |count: usize| PrewriteRequest::parse_request([18, 0].repeat(count).into()).map(drop);
         assert!(prewrite(100_000).is_ok());

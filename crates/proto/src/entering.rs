@@ -3,6 +3,8 @@
 //!
 //! Room is asked for once the length of a message is known, and kept until the message was dealt with. One that has room and does
 //! not come would keep others waiting: its call ends.
+//!
+//! A message of many small fields takes far more memory decoded than on the wire, so it waits a second time before it is decoded.
 
 use std::{
     any::Any,
@@ -19,10 +21,13 @@ use http_body::{Body, Frame};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Status, codegen::StdError};
 
-use crate::wire::PREFIX_BYTES;
+use crate::{Batch, wire::PREFIX_BYTES};
 
 /// Messages of no more bytes are not counted: windows of HTTP/2 hold as much.
 const SMALL: usize = 64 << 10;
+
+/// Nor are so few fields.
+const FEW_FIELDS: usize = 4096;
 
 /// How long a message that has room may stand still.
 const STILL_MAX: Duration = Duration::from_secs(10);
@@ -30,19 +35,34 @@ const STILL_MAX: Duration = Duration::from_secs(10);
 /// Room for one message, until this is dropped.
 pub type Room = Box<dyn Any + Send + Sync>;
 
-type Finding = Pin<Box<dyn Future<Output = Room> + Send>>;
+/// The wait for a [`Room`].
+pub type Finding = Pin<Box<dyn Future<Output = Room> + Send>>;
 
-/// Finds room for messages by their bytes. Clones are the same; the default counts nothing.
+/// What a message needs room for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// To be received.
+    Bytes(usize),
+    /// To be decoded. The message holds the room for its bytes meanwhile, so the two must not share a bound.
+    Fields(usize),
+}
+
+/// Finds room for messages. Clones are the same; the default counts nothing.
 #[derive(Clone, Default)]
-pub struct Entering(Option<Arc<dyn Fn(usize) -> Finding + Send + Sync>>);
+pub struct Entering(Option<Arc<dyn Fn(Need) -> Finding + Send + Sync>>);
 
 impl Entering {
     /// Has each large message wait for the room that `find` returns.
-    pub fn counted<F>(find: impl Fn(usize) -> F + Send + Sync + 'static) -> Entering
+    pub fn counted<F>(find: impl Fn(Need) -> F + Send + Sync + 'static) -> Entering
     where
         F: Future<Output = Room> + Send + 'static,
     {
-        Entering(Some(Arc::new(move |bytes| Box::pin(find(bytes)))))
+        Entering(Some(Arc::new(move |need| Box::pin(find(need)))))
+    }
+
+    /// Room to decode so many fields. `None`: they need none.
+    pub(crate) fn for_fields(&self, fields: usize) -> Option<Finding> {
+        self.0.as_ref().filter(|_| FEW_FIELDS < fields).map(|find| find(Need::Fields(fields)))
     }
 
     /// The request of a call with a stream of messages, which finds [`Rooms`] among its extensions.
@@ -51,7 +71,7 @@ impl Entering {
         mut request: http::Request<B>,
         limit: usize,
     ) -> http::Request<StreamGate<B>> {
-        let rooms = Rooms::default();
+        let rooms = Rooms { entering: self.clone(), last: Arc::default() };
         if self.0.is_some() {
             request.extensions_mut().insert(rooms.clone());
         }
@@ -65,18 +85,27 @@ impl fmt::Debug for Entering {
     }
 }
 
-/// The room of the message that a stream has given last.
+/// Room for the messages of a stream.
 #[derive(Clone, Default)]
-pub struct Rooms(Arc<Mutex<Option<Room>>>);
+pub struct Rooms {
+    entering: Entering,
+    /// That of the bytes of the message that the stream has given last.
+    last: Arc<Mutex<Option<Room>>>,
+}
 
 impl Rooms {
-    /// Takes it, to keep it until the message was dealt with. `None`: the message is small.
+    /// Room to decode the next part of `batch`. `None`: it needs none.
+    pub fn for_part(&self, batch: &Batch) -> Option<Finding> {
+        self.entering.for_fields(batch.weight_of_part())
+    }
+
+    /// Takes the room of the last message, to keep it until the message was dealt with. `None`: the message is small.
     pub fn take(&self) -> Option<Room> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.last.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     fn put(&self, room: Room) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(room);
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(room);
     }
 }
 
@@ -139,7 +168,7 @@ impl<B> Gate<B> {
                 (self.prefix_bytes, self.left) = (0, u32::from_be_bytes(length) as usize);
                 // A unary call has its room still, and what follows its message is nobody's.
                 if (SMALL + 1..=self.limit).contains(&self.left) && self.room.is_none() {
-                    self.finding = Some(find(self.left));
+                    self.finding = Some(find(Need::Bytes(self.left)));
                     break;
                 }
             }
@@ -239,6 +268,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::{Wire as _, kvrpcpb::BatchGetRequest, serve, unary::OneMessage};
 
     /// A body whose pieces are there, and which then goes on for ever.
     struct Pieces(VecDeque<Bytes>);
@@ -264,12 +294,12 @@ mod tests {
     }
 
     /// Room that somebody gives by hand, and the lengths that were asked for.
-    fn by_hand() -> (Entering, mpsc::UnboundedSender<Room>, mpsc::UnboundedReceiver<usize>) {
+    fn by_hand() -> (Entering, mpsc::UnboundedSender<Room>, mpsc::UnboundedReceiver<Need>) {
         let (give, rooms) = mpsc::unbounded_channel::<Room>();
         let (ask, asked) = mpsc::unbounded_channel();
         let rooms = Arc::new(tokio::sync::Mutex::new(rooms));
-        let entering = Entering::counted(move |bytes| {
-            ask.send(bytes).unwrap();
+        let entering = Entering::counted(move |need| {
+            ask.send(need).unwrap();
             let rooms = Arc::clone(&rooms);
             async move { rooms.lock().await.recv().await.unwrap() }
         });
@@ -300,7 +330,7 @@ mod tests {
                 got.extend_from_slice(&piece);
             }
             assert_eq!(got.len(), small.len() + PREFIX_BYTES, "cut at {cut}");
-            assert_eq!(asked.try_recv(), Ok(SMALL + 1));
+            assert_eq!(asked.try_recv(), Ok(Need::Bytes(SMALL + 1)));
             assert!(rooms.take().is_none());
             let held = Arc::new(());
             give.send(Box::new(Arc::clone(&held))).unwrap();
@@ -313,6 +343,25 @@ mod tests {
             drop(room);
             assert_eq!(Arc::strong_count(&held), 1);
         }
+    }
+
+    #[tokio::test]
+    async fn a_request_of_many_fields_is_not_decoded_before_there_is_room() {
+        let (entering, give, mut asked) = by_hand();
+        let get = BatchGetRequest { keys: vec!["k".into(); 10_000], ..Default::default() };
+        let body = OneMessage { message: Some(get.frame()), rest: None, trailers: None };
+        let room = Arc::new(());
+        let held = Arc::downgrade(&room);
+        let method = move |request: tonic::Request<BatchGetRequest>| async move {
+            assert_eq!(held.strong_count(), 1, "the room is kept until the answer");
+            Ok(tonic::Response::new(request.into_inner()))
+        };
+        let way = serve::Way { entering, ..Default::default() };
+        let mut call = serve::unary(http::Request::new(body), way, method);
+        assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert_eq!(asked.try_recv(), Ok(Need::Fields(10_000)));
+        give.send(Box::new(room)).unwrap();
+        assert!(!call.await.unwrap().headers().contains_key("grpc-status"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,6 +19,7 @@
 #![allow(clippy::all, clippy::unwrap_used)]
 #![allow(rustdoc::all)]
 
+mod batch;
 mod call;
 mod codec;
 mod count;
@@ -28,9 +29,10 @@ mod serve;
 mod unary;
 mod wire;
 
+pub use batch::{Batch, Part};
 pub use call::Caller;
 pub use codec::SizedCodec;
-pub use entering::{Entering, Room, Rooms};
+pub use entering::{Entering, Finding, Need, Room, Rooms};
 pub use leaving::Leaving;
 pub use wire::{Rest, Streamed, Wire, frame, prefixed};
 

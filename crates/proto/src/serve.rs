@@ -24,7 +24,7 @@ use tonic::{
 };
 
 use crate::{
-    Entering, Leaving, Room, SizedCodec, Streamed, Wire,
+    Entering, Leaving, Room, SizedCodec, Streamed, Wire, count,
     entering::Gate,
     unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
     wire::Rest,
@@ -78,7 +78,7 @@ where
     Box::pin(async move {
         let answer = match message(request, &way).await {
             // Room for a request is kept until it is answered.
-            Ok((request, _room)) => match parse(request) {
+            Ok((request, _rooms)) => match parse(request) {
                 Ok(request) => method(request).await,
                 Err(status) => Err(status),
             },
@@ -95,11 +95,11 @@ where
     })
 }
 
-/// The only message of a request, and its room.
+/// The only message of a request, and the room for its bytes and for its fields.
 async fn message<B>(
     request: http::Request<B>,
     way: &Way,
-) -> Result<(Request<Bytes>, Option<Room>), Status>
+) -> Result<(Request<Bytes>, [Option<Room>; 2]), Status>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<StdError>,
@@ -120,13 +120,17 @@ where
     let mut body = Gate::new(body, way.entering.clone(), way.limit());
     let (message, _) = receive(&mut body, way.limit()).await?;
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
+    let decoded = match way.entering.for_fields(count::check(&message)?) {
+        Some(finding) => Some(finding.await),
+        None => None,
+    };
     let metadata = MetadataMap::from_headers(parts.headers);
-    Ok((Request::from_parts(metadata, parts.extensions, message), body.into_room()))
+    Ok((Request::from_parts(metadata, parts.extensions, message), [body.into_room(), decoded]))
 }
 
 fn parse<Q: Wire>(request: Request<Bytes>) -> Result<Request<Q>, Status> {
     let (metadata, extensions, message) = request.into_parts();
-    Ok(Request::from_parts(metadata, extensions, Q::parse_request(message)?))
+    Ok(Request::from_parts(metadata, extensions, Q::parse(message)?))
 }
 
 fn answered(

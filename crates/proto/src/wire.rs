@@ -26,17 +26,12 @@ pub trait Wire: Send + Sync + Sized + 'static {
     /// INTERNAL: these bytes are no such message.
     fn parse(message: Bytes) -> Result<Self, Status>;
 
-    /// How many fields a message has that is not read yet.
-    fn fields(message: &[u8]) -> usize {
-        count::fields(message)
-    }
-
     /// [`parse`](Wire::parse) for a message of somebody who need not mean well.
     ///
     /// # Errors
     /// Also OUT_OF_RANGE: it would take much more memory than it has bytes.
     fn parse_request(message: Bytes) -> Result<Self, Status> {
-        count::check(&message, Self::fields)?;
+        count::check(&message)?;
         Self::parse(message)
     }
 }
@@ -57,14 +52,10 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
 
 /// Implements [`Wire`]; for a message with a field that may be large: `field = number`; for one with a repeated field that may be:
-/// `field: number`; for one that is counted in a way of its own: that.
+/// `field: number`.
 macro_rules! message {
-    ($message:ty $(, $field:ident $(= $number:literal)? $(: $repeated:literal)?)? $(; $count:path)?) => {
+    ($message:ty $(, $field:ident $(= $number:literal)? $(: $repeated:literal)?)?) => {
         impl crate::Wire for $message {
-            $(fn fields(message: &[u8]) -> usize {
-                $count(message)
-            })?
-
             $(crate::wire::into_pieces!($field $(= $number)? $(: $repeated)?);)?
 
             fn frame(&self) -> bytes::Bytes {

@@ -260,7 +260,7 @@ impl StoreNode {
             };
             let memory = reads.memory().clone();
             let leaving = Leaving::counted(move |piece| memory.count(piece));
-            let entering = entering(bytes(config.memory.requests()));
+            let entering = entering(bytes(config.memory.requests()), reads.memory().clone());
             door.open(StoreMux {
                 forwarding,
                 tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))

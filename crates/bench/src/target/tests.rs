@@ -12,7 +12,7 @@ use proto::{
     errorpb, kvrpcpb, metapb, pdpb,
     pdpb::pd_server::{Pd, PdServer},
     tikvpb::{
-        BatchCommandsRequest, BatchCommandsResponse, batch_commands_request as request,
+        BatchCommandsResponse, batch_commands_request as request,
         batch_commands_response as response,
         tikv_server::{Tikv, TikvServer},
     },
@@ -327,7 +327,7 @@ impl Tikv for FakeStore {
     /// Answers from the last request of a message to the first, in two messages.
     async fn batch_commands(
         &self,
-        request: Request<Streaming<BatchCommandsRequest>>,
+        request: Request<Streaming<proto::Batch>>,
     ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
         self.alive()?;
         let store = self.clone();
@@ -335,7 +335,7 @@ impl Tikv for FakeStore {
             if let Err(down) = store.alive() {
                 return vec![Err(down)];
             }
-            let Ok(message) = message else { return Vec::new() };
+            let Ok(message) = message.and_then(proto::Batch::decode) else { return Vec::new() };
             let mut answers: Vec<(u64, response::Response)> = message
                 .request_ids
                 .into_iter()

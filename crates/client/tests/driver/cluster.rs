@@ -16,7 +16,7 @@ use proto::{
     kvrpcpb as pb, metapb, pdpb,
     pdpb::pd_server::{Pd, PdServer},
     tikvpb::{
-        BatchCommandsRequest, BatchCommandsResponse,
+        BatchCommandsResponse,
         batch_commands_request::request::Cmd as Asked,
         batch_commands_response::{Response as CommandResponse, response::Cmd as Replied},
         tikv_server::{Tikv, TikvServer},
@@ -573,13 +573,14 @@ impl Tikv for Store {
     /// Answers one command after the other, each with a message of its own.
     async fn batch_commands(
         &self,
-        request: Request<tonic::Streaming<BatchCommandsRequest>>,
+        request: Request<tonic::Streaming<proto::Batch>>,
     ) -> Answered<tonic::codegen::BoxStream<BatchCommandsResponse>> {
         let (answers, outgoing) = tokio::sync::mpsc::channel(1);
         let store = self.clone();
         tokio::spawn(async move {
             let mut messages = request.into_inner();
             while let Some(Ok(message)) = messages.next().await {
+                let message = message.decode().unwrap();
                 store.world.lock().unwrap().messages += 1;
                 for (id, request) in message.request_ids.into_iter().zip(message.requests) {
                     let answer =

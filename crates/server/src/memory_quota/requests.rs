@@ -3,17 +3,36 @@
 //! Most are small beside what there is for all, and have it together. Of the others there is one at a time, whatever its size: so
 //! one that comes slowly holds up only its like.
 
-use proto::{Entering, Room};
+use std::pin::pin;
 
-use super::MemoryQuota;
+use proto::{Entering, Need, Room};
+use tokio::time::timeout;
 
-/// Has large requests wait for their part of `bytes_max`.
-pub(crate) fn entering(bytes_max: usize) -> Entering {
-    let (together, alone) = (MemoryQuota::new(bytes_max), MemoryQuota::new(1));
-    Entering::counted(move |bytes| {
-        let quota = if bytes <= bytes_max / 4 { &together } else { &alone }.clone();
+use super::{LOOK, MemoryQuota};
+
+/// What a key of a request takes beside its bytes: decoded, in stored form, and as a change.
+const FIELD_BYTES: usize = 256;
+
+/// Has large requests wait for their part of `bytes_max`, and for as much again in decoded form. `answers` knows the clients that
+/// take no answers: their streams stand still, and hold the room of their requests.
+pub(crate) fn entering(bytes_max: usize, answers: MemoryQuota) -> Entering {
+    let quotas = || (MemoryQuota::new(bytes_max), MemoryQuota::new(1));
+    let (received, decoded) = (quotas(), quotas());
+    Entering::counted(move |need| {
+        let ((together, alone), bytes) = match need {
+            Need::Bytes(bytes) => (&received, bytes),
+            Need::Fields(fields) => (&decoded, fields * FIELD_BYTES),
+        };
+        let quota = if bytes <= bytes_max / 4 { together } else { alone }.clone();
+        let answers = answers.clone();
         async move {
-            let room = quota.reserve(bytes).await;
+            let mut reserving = pin!(quota.reserve(bytes));
+            let room = loop {
+                match timeout(LOOK, &mut reserving).await {
+                    Ok(room) => break room,
+                    Err(_) => answers.end_stuck_connections(),
+                }
+            };
             // To read it, and to do what it says, takes long.
             runtime::aside::turn().await;
             Box::new(room) as Room

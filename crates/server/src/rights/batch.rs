@@ -1,11 +1,47 @@
 //! What the commands of BatchCommands need: each that of the method that it stands for.
 
-use proto::tikvpb::batch_commands_request::request::Cmd as Command;
+use proto::tikvpb::{BatchCommandsRequest, batch_commands_request::request::Cmd as Command};
+use tonic::Status;
 
-use super::{Role, table::needed};
+use super::{Role, Space, space::command_is_in, table::needed};
+use crate::entrance::Caller;
+
+/// What the client of one stream may do.
+pub(crate) struct StreamRights {
+    caller: Caller,
+    /// The keys that it could touch when the stream began. If that changes, the client has to begin another stream.
+    space: Option<Space>,
+}
+
+impl StreamRights {
+    pub(crate) fn new(caller: Caller) -> StreamRights {
+        StreamRights { space: caller.space(), caller }
+    }
+
+    /// The keys that the client may touch; `None`: all.
+    pub(crate) fn space(&self) -> Option<&Space> {
+        self.space.as_ref()
+    }
+
+    /// Refuses a batch unless all of its commands are allowed.
+    pub(crate) fn check(&self, batch: &BatchCommandsRequest) -> Result<(), Status> {
+        let commands = || batch.requests.iter().filter_map(|request| request.cmd.as_ref());
+        let role = commands().filter_map(needed_by_command).max();
+        role.map_or(Ok(()), |role| self.caller.check(role))?;
+        if self.caller.space() != self.space {
+            return Err(Status::unavailable("the rights of this certificate have changed"));
+        }
+        match &self.space {
+            Some(space) if !commands().all(|command| command_is_in(command, space)) => {
+                Err(self.caller.refuse_keys(space))
+            }
+            _ => Ok(()),
+        }
+    }
+}
 
 /// The role that a command needs. `None`: it does nothing here.
-pub(crate) fn needed_by_command(command: &Command) -> Option<Role> {
+fn needed_by_command(command: &Command) -> Option<Role> {
     let method = match command {
         Command::Get(_) => "KvGet",
         Command::Scan(_) => "KvScan",

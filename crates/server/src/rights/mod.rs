@@ -15,8 +15,8 @@ use serde::Deserialize;
 use tls::Watched;
 use types::{ApiMode, Bytes, Code, typed};
 
-pub(crate) use batch::needed_by_command;
-pub(crate) use space::{InSpace, Space, command_is_in};
+pub(crate) use batch::StreamRights;
+pub(crate) use space::{InSpace, Space};
 
 use crate::StartError;
 

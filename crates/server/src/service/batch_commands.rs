@@ -11,6 +11,9 @@
 //! once it has [`limits::STREAM_ANSWER_BYTES_MAX`]: clients refuse messages that are too large, however small each
 //! answer is.
 //!
+//! A message with very many keys is decoded in parts ([`Batch`]), each when there is memory for it. Later messages do
+//! not wait for it.
+//!
 //! When [`limits::STREAM_COMMANDS_MAX`] commands are under way, the next ones are answered that the store is busy. They
 //! are not left on the wire: HTTP/2 takes many small frames that nobody reads for an attack, and closes the connection.
 
@@ -24,11 +27,12 @@ use std::{
 
 use futures_util::{
     Stream, StreamExt,
+    future::BoxFuture,
     stream::{BoxStream, FuturesUnordered},
 };
 use prost::Message as _;
 use proto::{
-    Room, Rooms,
+    Batch, Part, Room, Rooms,
     kvrpcpb::{self, HealthFeedback},
     tikvpb::{
         BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse,
@@ -41,9 +45,9 @@ use tonic::Status;
 use types::{RegionError, limits};
 
 use super::{feedback, kv::KvService, not_served, rpc_times::Method};
-use crate::errors::Answer;
+use crate::{errors::Answer, rights::StreamRights};
 
-type Requests = BoxStream<'static, Result<BatchCommandsRequest, Status>>;
+type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
 
 /// The answers of one BatchCommands stream.
@@ -53,6 +57,10 @@ pub(crate) struct BatchCommands {
     requests: Requests,
     /// What each message takes of the memory for requests, until all its commands are answered.
     rooms: Rooms,
+    /// `None`: the client may do everything.
+    rights: Option<StreamRights>,
+    /// Messages that wait for room to decode their next part.
+    undecoded: FuturesUnordered<BoxFuture<'static, (Message, Room)>>,
     /// The client has closed its side, the connection broke, or the process drains.
     ended: bool,
     /// Why nothing more can be read: a message that can't be decoded or is too large. Said after all answers.
@@ -62,6 +70,12 @@ pub(crate) struct BatchCommands {
     ready: Answers,
     /// When the client is told next how the store is.
     feedback_at: Duration,
+}
+
+/// What is left of a message, and the room of its bytes.
+struct Message {
+    batch: Batch,
+    room: Option<Arc<Room>>,
 }
 
 /// Answers that have not left yet.
@@ -124,11 +138,18 @@ fn size(reply: &Reply) -> usize {
 
 impl BatchCommands {
     /// Answers `requests` from `kv`. Ends when they end and all are answered.
-    pub(crate) fn new(kv: KvService, requests: Requests, rooms: Rooms) -> BatchCommands {
+    pub(crate) fn new(
+        kv: KvService,
+        requests: Requests,
+        rooms: Rooms,
+        rights: Option<StreamRights>,
+    ) -> BatchCommands {
         BatchCommands {
             kv: Arc::new(kv),
             requests,
             rooms,
+            rights,
+            undecoded: FuturesUnordered::new(),
             ended: false,
             broken: None,
             pending: FuturesUnordered::new(),
@@ -137,8 +158,68 @@ impl BatchCommands {
         }
     }
 
+    /// Reads no more messages. What is under way is still answered, also if the connection is gone and nobody listens.
+    fn break_off(&mut self, status: Status) {
+        self.ended = true;
+        self.broken.get_or_insert(status);
+    }
+
+    /// Whether another message is taken off the wire now.
+    fn reads(&self) -> bool {
+        !self.ended
+            && !self.ready.is_full()
+            && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
+    }
+
+    /// Starts the parts of a message until one has to wait for memory. `granted` is the room that the first one has waited for.
+    fn on_message(
+        &mut self,
+        mut message: Message,
+        mut granted: Option<Room>,
+        cx: &mut Context<'_>,
+    ) {
+        while !message.batch.is_empty() {
+            let mut room = message.room.clone();
+            if let Some(granted) = granted.take() {
+                room = Some(Arc::new(Box::new((room, granted))));
+            } else if let Some(finding) = self.rooms.for_part(&message.batch) {
+                return self.undecoded.push(Box::pin(async move { (message, finding.await) }));
+            }
+            let started = message.batch.take_part().and_then(|part| self.on_part(part, &room, cx));
+            if let Err(status) = started {
+                return self.break_off(status);
+            }
+        }
+    }
+
+    /// Starts the commands of a part, if the client may send them.
+    fn on_part(
+        &mut self,
+        part: Part,
+        room: &Option<Arc<Room>>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Status> {
+        match part {
+            Part::Commands(batch) => {
+                self.rights.as_ref().map_or(Ok(()), |rights| rights.check(&batch))?;
+                self.on_batch(batch, room, cx);
+            }
+            Part::Refused { id, request, reason } => {
+                let started =
+                    self.start(id, request.cmd, room, Some(Error::InvalidRequest(reason)));
+                self.track(id, started, cx);
+            }
+        }
+        Ok(())
+    }
+
     /// Answers what can be answered at once, and starts the rest.
-    fn on_batch(&mut self, batch: BatchCommandsRequest, cx: &mut Context<'_>) {
+    fn on_batch(
+        &mut self,
+        batch: BatchCommandsRequest,
+        room: &Option<Arc<Room>>,
+        cx: &mut Context<'_>,
+    ) {
         // One view for all gets of the batch: taken now, after every request of it has arrived.
         let mut view = None;
         let (began, mut gets) = (self.kv.times().now(), 0);
@@ -146,7 +227,6 @@ impl BatchCommands {
             self.feedback_at = began + feedback::INTERVAL;
             self.ready.feedback = Some(self.kv.health());
         }
-        let room = self.rooms.take().map(Arc::new);
         let mut ids = batch.request_ids.into_iter();
         for request in batch.requests {
             // A batch with fewer ids than requests is malformed; what has no id can't be answered.
@@ -158,7 +238,7 @@ impl BatchCommands {
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;
                         }
-                        None => self.begin(id, Some(Command::RawGet(get)), &room, cx),
+                        None => self.begin(id, Some(Command::RawGet(get)), room, cx),
                     }
                 }
                 // Clients take note of what goes with the answers.
@@ -171,7 +251,7 @@ impl BatchCommands {
                     };
                     self.ready.push(id, Some(Reply::GetHealthFeedback(answer)));
                 }
-                command => self.begin(id, command, &room, cx),
+                command => self.begin(id, command, room, cx),
             }
         }
         if gets > 0 {
@@ -195,7 +275,7 @@ impl BatchCommands {
         self.kv.raw_get_in(view, get)
     }
 
-    /// Starts a command, and keeps it only if it has to wait: reads mostly do not.
+    /// Starts a command, unless too many are under way.
     fn begin(
         &mut self,
         id: u64,
@@ -203,7 +283,14 @@ impl BatchCommands {
         room: &Option<Arc<Room>>,
         cx: &mut Context<'_>,
     ) {
-        match self.start(id, command, room) {
+        let refusal = (limits::STREAM_COMMANDS_MAX <= self.pending.len()).then(too_many);
+        let started = self.start(id, command, room, refusal);
+        self.track(id, started, cx);
+    }
+
+    /// Keeps a command only if it has to wait: reads mostly do not.
+    fn track(&mut self, id: u64, started: Started, cx: &mut Context<'_>) {
+        match started {
             Started::Answered(reply) => self.ready.push(id, reply),
             // What is ready is to leave first.
             Started::Pending(future) if self.ready.is_large() => self.pending.push(future),
@@ -214,17 +301,22 @@ impl BatchCommands {
         }
     }
 
-    /// Starts one command.
-    fn start(&self, id: u64, command: Option<Command>, room: &Option<Arc<Room>>) -> Started {
-        let is_full = limits::STREAM_COMMANDS_MAX <= self.pending.len();
+    /// Starts one command, or answers it with `refusal`.
+    fn start(
+        &self,
+        id: u64,
+        command: Option<Command>,
+        room: &Option<Arc<Room>>,
+        refusal: Option<Error>,
+    ) -> Started {
         /// A command as a future, answered in its own variant; `as` the method that is timed, if that has another name.
         macro_rules! pending {
             ($variant:ident, $method:ident, $request:expr) => {
                 pending!($variant as $variant, $method, $request)
             };
             ($variant:ident as $timed:ident, $method:ident, $request:expr) => {{
-                if is_full {
-                    return Started::Answered(Some(Reply::$variant(Answer::failed(&too_many()))));
+                if let Some(refusal) = &refusal {
+                    return Started::Answered(Some(Reply::$variant(Answer::failed(refusal))));
                 }
                 let kv = Arc::clone(&self.kv);
                 let (request, room) = ($request, room.clone());
@@ -332,14 +424,19 @@ impl Stream for BatchCommands {
         let this = self.get_mut();
         loop {
             let mut moved = false;
-            while !this.ended && !this.ready.is_full() {
+            if !this.undecoded.is_empty()
+                && let Poll::Ready(Some((message, room))) = this.undecoded.poll_next_unpin(cx)
+            {
+                this.on_message(message, Some(room), cx);
+                moved = true;
+            }
+            while this.reads() {
                 match this.requests.poll_next_unpin(cx) {
-                    Poll::Ready(Some(Ok(batch))) => this.on_batch(batch, cx),
-                    // What is under way is still answered, also if the connection is gone and nobody listens.
-                    Poll::Ready(Some(Err(status))) => {
-                        this.ended = true;
-                        this.broken = Some(status);
+                    Poll::Ready(Some(Ok(batch))) => {
+                        let room = this.rooms.take().map(Arc::new);
+                        this.on_message(Message { batch, room }, None, cx);
                     }
+                    Poll::Ready(Some(Err(status))) => this.break_off(status),
                     Poll::Ready(None) => this.ended = true,
                     Poll::Pending => break,
                 }
@@ -355,7 +452,7 @@ impl Stream for BatchCommands {
             if let Some(answers) = this.ready.take() {
                 return Poll::Ready(Some(Ok(answers)));
             }
-            if this.ended && this.pending.is_empty() {
+            if this.ended && this.pending.is_empty() && this.undecoded.is_empty() {
                 return Poll::Ready(this.broken.take().map(Err));
             }
             // Commands that were just started have been polled above and wake this task; nothing moved: wait.

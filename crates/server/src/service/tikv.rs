@@ -4,10 +4,9 @@
 
 use std::pin::pin;
 
-use futures_util::{Stream, StreamExt as _};
 use proto::{
-    Rooms, coprocessor, kvrpcpb,
-    tikvpb::{BatchCommandsRequest, BatchCommandsResponse, tikv_server::Tikv},
+    Batch, Rooms, coprocessor, kvrpcpb,
+    tikvpb::{BatchCommandsResponse, tikv_server::Tikv},
 };
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
@@ -18,7 +17,7 @@ use crate::{
     entrance::{Caller, space_of},
     errors::Answer,
     listen::{self, Phase},
-    rights::{InSpace, Space, command_is_in, needed_by_command},
+    rights::{InSpace, StreamRights},
 };
 
 /// The service of a store, as every TiKV client calls it.
@@ -43,30 +42,6 @@ fn limited<Q: InSpace>(
     request: &Request<Q>,
 ) -> Result<Option<Box<KvService>>, Status> {
     Ok(space_of(request)?.map(|space| Box::new(kv.clone().within(space))))
-}
-
-/// The batches of a client, as long as it may do what is in them. `space` has the keys that it could touch when the stream
-/// began: if that changes, the client has to begin another one.
-fn only_allowed(
-    requests: Streaming<BatchCommandsRequest>,
-    caller: Caller,
-    space: Option<Space>,
-) -> impl Stream<Item = Result<BatchCommandsRequest, Status>> + Send {
-    requests.map(move |batch| {
-        let batch = batch?;
-        let commands = || batch.requests.iter().filter_map(|request| request.cmd.as_ref());
-        let role = commands().filter_map(needed_by_command).max();
-        role.map_or(Ok(()), |role| caller.check(role))?;
-        if caller.space() != space {
-            return Err(Status::unavailable("the rights of this certificate have changed"));
-        }
-        match &space {
-            Some(space) if !commands().all(|command| command_is_in(command, space)) => {
-                Err(caller.refuse_keys(space))
-            }
-            _ => Ok(batch),
-        }
-    })
 }
 
 macro_rules! unary {
@@ -117,23 +92,17 @@ macro_rules! unary {
 
             async fn batch_commands(
                 &self,
-                request: Request<Streaming<BatchCommandsRequest>>,
+                request: Request<Streaming<Batch>>,
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
                 let caller = request.extensions().get::<Caller>().filter(|caller| caller.has_limits());
-                let (caller, mut kv) = (caller.cloned(), self.kv.clone());
-                let rooms = request.extensions().get::<Rooms>().cloned().unwrap_or_default();
-                let requests = match caller {
-                    Some(caller) => {
-                        let space = caller.space();
-                        if let Some(space) = space.clone() {
-                            kv = kv.within(space);
-                        }
-                        let allowed = only_allowed(request.into_inner(), caller, space);
-                        listen::while_running(allowed, &self.phase)
-                    }
-                    None => listen::while_running(request.into_inner(), &self.phase),
+                let rights = caller.cloned().map(StreamRights::new);
+                let kv = match rights.as_ref().and_then(StreamRights::space) {
+                    Some(space) => self.kv.clone().within(space.clone()),
+                    None => self.kv.clone(),
                 };
-                Ok(Response::new(Box::pin(BatchCommands::new(kv, requests, rooms))))
+                let rooms = request.extensions().get::<Rooms>().cloned().unwrap_or_default();
+                let requests = listen::while_running(request.into_inner(), &self.phase);
+                Ok(Response::new(Box::pin(BatchCommands::new(kv, requests, rooms, rights))))
             }
         }
     };

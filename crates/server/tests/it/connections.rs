@@ -108,6 +108,39 @@ async fn more_commands_than_may_be_under_way_are_all_answered_and_the_stream_goe
 }
 
 #[tokio::test]
+async fn no_number_of_keys_in_a_message_ends_the_stream() {
+    const TOO_LARGE: u64 = 60;
+    let server = cluster(ApiMode::V1).await;
+    let context = context(&server, b"k").await;
+    let get = |id| {
+        let keys = vec![Bytes::from("k"); if id == TOO_LARGE { 300_000 } else { 5120 }];
+        let context = Some(context.clone());
+        let get = kvrpcpb::BatchGetRequest { context, keys, version: 5, ..Default::default() };
+        Request { cmd: Some(Cmd::BatchGet(get)) }
+    };
+    let messages = [0..62, 62..63].map(|ids| BatchCommandsRequest {
+        requests: ids.clone().map(get).collect(),
+        request_ids: ids.collect(),
+        ..Default::default()
+    });
+    let mut client = tikv(&server).await;
+    let mut answers = client.batch_commands(stream::iter(messages)).await.unwrap().into_inner();
+    let mut answered = Vec::new();
+    while let Some(answer) = answers.message().await.unwrap() {
+        for (id, reply) in answer.request_ids.into_iter().zip(answer.responses) {
+            let Some(Reply::BatchGet(reply)) = reply.cmd else { panic!("{reply:?}") };
+            match id {
+                TOO_LARGE => assert!(reply.error.unwrap().abort.contains("ask for less at once")),
+                _ => assert_eq!((reply.error, reply.region_error), (None, None)),
+            }
+            answered.push(id);
+        }
+    }
+    answered.sort_unstable();
+    assert_eq!(answered, Vec::from_iter(0..63));
+}
+
+#[tokio::test]
 async fn clients_are_told_how_the_store_is() {
     let server = cluster(ApiMode::V1).await;
     let mut client = tikv(&server).await;

@@ -1,0 +1,228 @@
+//! A message of BatchCommands as a server gets it: undecoded, to be taken in parts of bounded memory.
+//!
+//! Clients put whatever waits into one message, and refusing a message ends the stream for all of their callers. So no
+//! message is refused for the number of its commands or keys. Nearly all messages are a single part.
+
+use bytes::{Buf as _, Bytes};
+use prost::{
+    DecodeError, Message as _,
+    encoding::{WireType, decode_varint, encode_key},
+};
+use tonic::Status;
+
+use crate::{
+    Wire,
+    count::{self, BYTES_MIN, FIELDS_MAX, Fields},
+    tikvpb::{BatchCommandsRequest, batch_commands_request::Request},
+    wire,
+};
+
+/// Field numbers of a `BatchCommandsRequest`.
+const REQUESTS: u32 = 1;
+const REQUEST_IDS: u32 = 2;
+
+/// So many fields take as much memory as an empty command.
+const FIELDS_OF_COMMAND: usize = 8;
+
+/// An undecoded `BatchCommandsRequest`.
+#[derive(Debug)]
+pub struct Batch {
+    /// The message from its next command on.
+    commands: Bytes,
+    /// The next ids, and the message behind them. `None`: no id was taken yet.
+    ids: Option<(Bytes, Bytes)>,
+}
+
+/// Some commands of a [`Batch`].
+#[derive(Debug, PartialEq)]
+pub enum Part {
+    /// Commands with their ids.
+    Commands(BatchCommandsRequest),
+    /// One command that is too large to be decoded.
+    Refused {
+        /// Its id.
+        id: u64,
+        /// An empty command of the same kind.
+        request: Box<Request>,
+        /// What to tell the client.
+        reason: String,
+    },
+}
+
+impl Batch {
+    /// Decodes everything at once, for a server that trusts its clients.
+    ///
+    /// # Errors
+    /// INTERNAL: the message is damaged.
+    pub fn decode(self) -> Result<BatchCommandsRequest, Status> {
+        BatchCommandsRequest::parse(self.commands)
+    }
+
+    /// Whether all commands were taken.
+    pub fn is_empty(&self) -> bool {
+        self.commands.is_empty()
+    }
+
+    /// The memory of the next part at most, in fields; 0 for a small one.
+    pub(crate) fn weight_of_part(&self) -> usize {
+        if self.commands.len() < BYTES_MIN {
+            return 0;
+        }
+        let mut requests = Fields(&self.commands).filter(|field| field.0 == REQUESTS);
+        let weight = requests.try_fold(0, |weight, (_, request)| {
+            Some(weight + FIELDS_OF_COMMAND + fields_of(request)).filter(|&sum| sum < FIELDS_MAX)
+        });
+        weight.unwrap_or(FIELDS_MAX)
+    }
+
+    /// Decodes the next commands: as many as take the memory of the largest unary request.
+    ///
+    /// # Errors
+    /// INTERNAL: the message is damaged.
+    pub fn take_part(&mut self) -> Result<Part, Status> {
+        if self.ids.is_none() && self.commands.len() < BYTES_MIN {
+            let whole = std::mem::take(&mut self.commands);
+            return BatchCommandsRequest::parse(whole).map(Part::Commands);
+        }
+        let (ids, more_ids) = self.ids.get_or_insert_with(|| (Bytes::new(), self.commands.clone()));
+        let (mut part, mut weight) = (BatchCommandsRequest::default(), 0);
+        let mut rest = self.commands.clone();
+        while let Some(request) = take_field(&mut rest, REQUESTS)? {
+            let fields = fields_of(&request);
+            weight += FIELDS_OF_COMMAND + fields;
+            if FIELDS_MAX < weight && !part.requests.is_empty() {
+                return Ok(Part::Commands(part));
+            }
+            // A command without an id can't be answered.
+            let Some(id) = take_id(ids, more_ids)? else { break };
+            self.commands.advance(self.commands.len() - rest.len());
+            if FIELDS_MAX < fields {
+                let request = Box::new(emptied(&request)?);
+                return Ok(Part::Refused { id, request, reason: count::too_many(fields) });
+            }
+            part.request_ids.push(id);
+            part.requests.push(Request::decode(request).map_err(damaged)?);
+        }
+        self.commands = Bytes::new();
+        Ok(Part::Commands(part))
+    }
+}
+
+impl Wire for Batch {
+    fn frame(&self) -> Bytes {
+        let mut frame = wire::prefixed(self.commands.len());
+        frame.extend_from_slice(&self.commands);
+        frame.into()
+    }
+
+    fn parse(message: Bytes) -> Result<Batch, Status> {
+        Ok(Batch { commands: message, ids: None })
+    }
+
+    fn parse_request(message: Bytes) -> Result<Batch, Status> {
+        Batch::parse(message)
+    }
+}
+
+/// The fields of the command in `request`. The decoder merges a command that is there twice, so each one counts.
+fn fields_of(request: &[u8]) -> usize {
+    Fields(request).map(|(_, command)| count::fields(command)).sum()
+}
+
+/// Advances `message` past its next field `number`, and returns the content of that.
+fn take_field(message: &mut Bytes, number: u32) -> Result<Option<Bytes>, Status> {
+    let mut fields = Fields(message);
+    let found = fields.find(|field| field.0 == number).map(|field| message.slice_ref(field.1));
+    let left = fields.0.len();
+    if found.is_none() && 0 < left {
+        return Err(Status::internal("the batch has a damaged field"));
+    }
+    message.advance(message.len() - left);
+    Ok(found)
+}
+
+/// Takes the next of `ids`, which are refilled from `message`. Ids may be packed or have a field each.
+fn take_id(ids: &mut Bytes, message: &mut Bytes) -> Result<Option<u64>, Status> {
+    while ids.is_empty() {
+        let Some(more) = take_field(message, REQUEST_IDS)? else { return Ok(None) };
+        *ids = more;
+    }
+    decode_varint(ids).map(Some).map_err(damaged)
+}
+
+/// A command of the same kind as `request`, without content.
+fn emptied(request: &[u8]) -> Result<Request, Status> {
+    let mut empty = Vec::new();
+    if let Some((kind, _)) = Fields(request).last() {
+        encode_key(kind, WireType::LengthDelimited, &mut empty);
+        empty.push(0);
+    }
+    Request::decode(Bytes::from(empty)).map_err(damaged)
+}
+
+fn damaged(error: DecodeError) -> Status {
+    Status::internal(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{kvrpcpb::BatchGetRequest, tikvpb::batch_commands_request::request::Cmd};
+
+    fn get(keys: usize) -> Request {
+        let get = BatchGetRequest { keys: vec!["k".into(); keys], ..BatchGetRequest::default() };
+        Request { cmd: Some(Cmd::BatchGet(get)) }
+    }
+
+    fn batch(first_id: u64, requests: Vec<Request>) -> BatchCommandsRequest {
+        let request_ids = (first_id..).take(requests.len()).collect();
+        BatchCommandsRequest { requests, request_ids, ..BatchCommandsRequest::default() }
+    }
+
+    fn parts(message: Vec<u8>) -> Result<Vec<Part>, Status> {
+        let mut batch = Batch::parse_request(message.into())?;
+        std::iter::from_fn(|| (!batch.is_empty()).then(|| batch.take_part())).collect()
+    }
+
+    #[test]
+    fn parts_are_bounded_and_have_every_command_with_its_id() {
+        for (keys, in_part) in [(5120, 51), (0, FIELDS_MAX / FIELDS_OF_COMMAND)] {
+            let gets = |first_id: usize, count| batch(first_id as u64, vec![get(keys); count]);
+            let found = parts(gets(0, in_part + 9).encode_to_vec()).unwrap();
+            assert!(found == [gets(0, in_part), gets(in_part, 9)].map(Part::Commands), "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_part_is_weighed_before_it_is_decoded() {
+        let mut batch = Batch::parse(batch(0, vec![get(5120); 60]).encode_to_vec().into()).unwrap();
+        assert_eq!(batch.weight_of_part(), FIELDS_MAX);
+        batch.take_part().unwrap();
+        assert_eq!(batch.weight_of_part(), 9 * (FIELDS_OF_COMMAND + 5120));
+    }
+
+    #[test]
+    fn a_command_that_is_too_large_is_refused_alone() {
+        let found = parts(batch(7, vec![get(1), get(FIELDS_MAX + 1), get(2)]).encode_to_vec());
+        let reason = count::too_many(FIELDS_MAX + 1);
+        let expected = [
+            Part::Commands(batch(7, vec![get(1)])),
+            Part::Refused { id: 8, request: Box::new(get(0)), reason },
+            Part::Commands(batch(9, vec![get(2)])),
+        ];
+        assert_eq!(found.unwrap(), expected);
+    }
+
+    #[test]
+    fn ids_may_stand_anywhere_and_damage_is_an_error() {
+        let commands =
+            BatchCommandsRequest { requests: vec![get(BYTES_MIN); 3], ..Default::default() };
+        // One id is unpacked, one is packed, and the third is missing.
+        let message = [&[16, 5][..], &commands.encode_to_vec(), &[18, 1, 6]].concat();
+        let expected = Part::Commands(batch(5, vec![get(BYTES_MIN); 2]));
+        assert!(parts(message.clone()).unwrap() == [expected]);
+        for length in [message.len() / 2, message.len() - 1] {
+            assert!(parts(message[..length].to_vec()).is_err());
+        }
+    }
+}
