@@ -367,6 +367,7 @@ impl Engine for FjallEngine {
             journal_bytes,
             memory_bytes: database.write_buffer_size(),
             cache_bytes: database.cache_size(),
+            ..Statistics::default()
         }
     }
 }

@@ -62,7 +62,7 @@ pub use newest::{past_versions, versioned};
 pub use open::{Kind, Options, open};
 use types::{Bytes, Cf, KeyRange};
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 /// Longest key that an engine takes. What a user may send is far below (`types::limits`).
 pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
@@ -269,4 +269,17 @@ pub struct Statistics {
     pub memory_bytes: u64,
     /// Bytes in caches.
     pub cache_bytes: u64,
+    /// Writes that found the write buffer full.
+    pub stalls: Stalls,
+}
+
+/// Writes that had to wait because the engine was behind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stalls {
+    /// How many there were.
+    pub count: u64,
+    /// How long they waited in all.
+    pub total: Duration,
+    /// The longest wait.
+    pub longest: Duration,
 }

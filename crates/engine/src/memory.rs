@@ -299,10 +299,9 @@ impl Engine for MemoryEngine {
             batches: self.shared.batches.load(Ordering::Relaxed),
             batch_bytes: self.shared.batch_bytes.load(Ordering::Relaxed),
             syncs: self.shared.syncs.load(Ordering::Relaxed),
-            disk_bytes: 0,
-            journal_bytes: 0,
             memory_bytes: self.published.load().families.bytes(),
             cache_bytes: self.shared.rows.bytes(),
+            ..Statistics::default()
         }
     }
 }

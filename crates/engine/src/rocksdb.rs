@@ -264,6 +264,7 @@ impl Engine for RocksEngine {
             journal_bytes,
             memory_bytes: core.sum(properties::SIZE_ALL_MEM_TABLES),
             cache_bytes: core.cache.get_usage() as u64,
+            ..Statistics::default()
         }
     }
 }

@@ -29,7 +29,10 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, Guard};
-use runtime::real::disk_space;
+use runtime::{
+    Clock as _,
+    real::{RealClock, disk_space},
+};
 use types::{Bytes, KeyRange, limits};
 
 use self::{
@@ -38,7 +41,8 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    Engine, Error, Family, Iter, Op, Options, Pairs, Result, Snapshot, Statistics, WriteBatch,
+    Engine, Error, Family, Iter, Op, Options, Pairs, Result, Snapshot, Stalls, Statistics,
+    WriteBatch,
     batch::owned,
     families::Families,
     load,
@@ -64,6 +68,10 @@ const WRITES_SHOWN: u32 = 64;
 
 /// A batch of more changes shows readers first what there was before it: nobody waits until it is in the trees.
 const CHANGES_MANY: usize = 1_000;
+
+/// A batch that takes more than this, and more than the whole buffer, goes down before its writer returns. It is in memory three
+/// times on that way, and a small store has no room for the next one meanwhile.
+const WRITE_THROUGH_BYTES: usize = 16 << 20;
 
 /// An engine behind a buffer.
 pub(crate) struct WriteBuffer {
@@ -104,6 +112,7 @@ struct Writer {
     /// Likewise, since everything was in tables.
     unflushed: usize,
     number: u64,
+    stalls: Stalls,
     is_closed: bool,
 }
 
@@ -140,6 +149,7 @@ impl WriteBuffer {
             bytes: 0,
             unflushed: 0,
             number: 0,
+            stalls: Stalls::default(),
             is_closed: false,
         };
         let core = Arc::new(Core {
@@ -295,6 +305,25 @@ impl Core {
         most <= writer.bytes
     }
 
+    /// Waits until the buffer takes another write, and counts the wait.
+    fn writer_with_room(&self) -> Result<MutexGuard<'_, Writer>> {
+        let mut writer = self.writer();
+        if !self.has_no_room(&writer) {
+            return Ok(writer);
+        }
+        let clock = RealClock::new();
+        let began = clock.monotonic();
+        writer.stalls.count += 1;
+        while self.has_no_room(&writer) {
+            writer = self.bell.wait(writer).expect("no writer panics");
+            self.check()?;
+        }
+        let waited = clock.monotonic().saturating_sub(began);
+        writer.stalls.total += waited;
+        writer.stalls.longest = waited.max(writer.stalls.longest);
+        Ok(writer)
+    }
+
     fn write(&self, batch: WriteBatch) -> Result<()> {
         self.check()?;
         batch.check()?;
@@ -303,11 +332,7 @@ impl Core {
         }
         let (count, bytes) = (batch.len(), batch.bytes());
         let (layers, mut are_below) = self.look_below(&batch)?;
-        let mut writer = self.writer();
-        while self.has_no_room(&writer) {
-            writer = self.bell.wait(writer).expect("no writer panics");
-            self.check()?;
-        }
+        let mut writer = self.writer_with_room()?;
         if CHANGES_MANY < count {
             self.publish(&writer);
         }
@@ -350,6 +375,9 @@ impl Core {
         }
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if WRITE_THROUGH_BYTES.max(2 * self.limit) < taken {
+            self.drain()?;
+        }
         Ok(())
     }
 
@@ -514,8 +542,12 @@ impl Engine for WriteBuffer {
     fn statistics(&self) -> Statistics {
         let core = &*self.core;
         let below = core.engine.statistics();
-        let waiting = core.writer().waiting();
+        let (waiting, stalls) = {
+            let writer = core.writer();
+            (writer.waiting(), writer.stalls)
+        };
         Statistics {
+            stalls,
             batches: core.batches.load(Ordering::Relaxed),
             batch_bytes: core.batch_bytes.load(Ordering::Relaxed),
             memory_bytes: below.memory_bytes + waiting,
@@ -574,129 +606,4 @@ impl fmt::Debug for View {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::ErrorKind;
-
-    use runtime::Rng;
-
-    use super::*;
-    use crate::{MemoryEngine, Options};
-
-    fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
-        let options = Options { write_buffer_bytes: bytes, ..Options::default() };
-        WriteBuffer::new(Arc::new(engine.clone()), Path::new("/"), &options).unwrap()
-    }
-
-    fn put(engine: &dyn Engine, number: u64) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        for family in Family::ALL {
-            // Some keys are written again and again.
-            batch.put(family, (number % 7).to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
-        }
-        batch.put(Family::Meta, "last", number.to_be_bytes().to_vec());
-        engine.write(batch)
-    }
-
-    /// The number of the last batch; panics unless exactly the batches up to it are there.
-    fn last(engine: &dyn Engine) -> u64 {
-        let snapshot = engine.snapshot().unwrap();
-        let number = |key: &[u8]| {
-            let value = snapshot.get(Family::Meta, key).unwrap()?;
-            Some(u64::from_be_bytes(value[..].try_into().unwrap()))
-        };
-        let last = number(b"last").unwrap_or(0);
-        for key in 0..7_u64 {
-            let newest = (1..=last).rev().find(|number| number % 7 == key);
-            assert_eq!(number(&key.to_be_bytes()), newest, "of {last}");
-        }
-        last
-    }
-
-    #[test]
-    fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
-        for seed in 0..20 {
-            let mut rng = Rng::new(seed);
-            let disk = MemoryEngine::with_journal();
-            // Some writes go down by themselves.
-            let engine = buffered(&disk, [1, 5_000, 1 << 20][seed as usize % 3]);
-            let mut synced = 0;
-            for number in 1..200 {
-                put(&engine, number).unwrap();
-                assert_eq!(last(&engine), number);
-                if rng.chance(0.05) {
-                    engine.sync().unwrap();
-                    synced = number;
-                }
-                if rng.chance(0.1) {
-                    let found = last(&disk.crash(&mut rng));
-                    assert!((synced..=number).contains(&found), "{found} of {synced}..={number}");
-                }
-            }
-            drop(engine);
-            assert_eq!(last(&disk), 199, "the end leaves everything with the engine");
-        }
-    }
-
-    #[test]
-    fn of_locks_that_are_gone_nothing_reaches_the_engine() {
-        let disk = MemoryEngine::with_journal();
-        let engine = buffered(&disk, 1 << 20);
-        let write = |locks: &[(&'static str, bool)]| {
-            let mut batch = WriteBatch::new();
-            for &(key, is_locked) in locks {
-                match is_locked {
-                    true => batch.put(Family::Lock, key, "lock"),
-                    false => batch.delete(Family::Lock, key),
-                }
-            }
-            engine.write(batch).unwrap();
-        };
-        let locks = |engine: &dyn Engine| {
-            let mut iter = engine.snapshot().unwrap().iter(Family::Lock, &KeyRange::all()).unwrap();
-            let mut more = iter.seek_to_first().unwrap();
-            let mut found = Vec::new();
-            while more {
-                found.push(iter.key_bytes());
-                more = iter.next().unwrap();
-            }
-            found
-        };
-        write(&[("a", true), ("b", true), ("c", true)]);
-        write(&[("a", false), ("a", true), ("b", false)]);
-        write(&[("a", false)]);
-        assert_eq!(engine.core.writer().newest.changes[Family::Lock].bytes(), 5, "c and its lock");
-        engine.sync().unwrap();
-        assert_eq!(locks(&disk), ["c"]);
-        // One that is below stays hidden, however often it comes and goes above.
-        write(&[("c", false), ("d", true)]);
-        write(&[("c", true), ("d", false)]);
-        write(&[("c", false)]);
-        assert_eq!(locks(&engine), Vec::<Bytes>::new());
-        engine.sync().unwrap();
-        assert_eq!(locks(&disk), Vec::<Bytes>::new());
-    }
-
-    #[test]
-    fn everything_goes_down_when_nobody_writes() {
-        let disk = MemoryEngine::new();
-        let engine = buffered(&disk, 1 << 30);
-        let mut batch = WriteBatch::new();
-        batch.put(Family::Default, "key", vec![0; QUIET_BYTES_MIN]);
-        engine.write(batch).unwrap();
-        let found = || disk.snapshot().unwrap().get(Family::Default, b"key").unwrap();
-        while found().is_none() {
-            std::thread::yield_now();
-        }
-    }
-
-    #[test]
-    fn a_failure_below_stops_everything() {
-        let disk = MemoryEngine::with_journal();
-        let engine = buffered(&disk, 1_000);
-        disk.fail_next_write(ErrorKind::Other);
-        // Nobody waits for the write that fails: a later one is told, at the latest when there is no more room.
-        let refused = (1..1_000).find_map(|number| put(&engine, number).err());
-        assert!(matches!(refused, Some(Error::Poisoned { .. })), "{refused:?}");
-        assert!(engine.sync().is_err() && engine.snapshot().is_err());
-    }
-}
+mod tests;

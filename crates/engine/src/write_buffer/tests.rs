@@ -1,0 +1,153 @@
+//! The buffer in front of an engine in memory, which can crash and fail.
+
+use std::io::ErrorKind;
+
+use runtime::Rng;
+
+use super::*;
+use crate::{MemoryEngine, Options};
+
+fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
+    let options = Options { write_buffer_bytes: bytes, ..Options::default() };
+    WriteBuffer::new(Arc::new(engine.clone()), Path::new("/"), &options).unwrap()
+}
+
+fn put(engine: &dyn Engine, number: u64) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    for family in Family::ALL {
+        // Some keys are written again and again.
+        batch.put(family, (number % 7).to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
+    }
+    batch.put(Family::Meta, "last", number.to_be_bytes().to_vec());
+    engine.write(batch)
+}
+
+/// The number of the last batch; panics unless exactly the batches up to it are there.
+fn last(engine: &dyn Engine) -> u64 {
+    let snapshot = engine.snapshot().unwrap();
+    let number = |key: &[u8]| {
+        let value = snapshot.get(Family::Meta, key).unwrap()?;
+        Some(u64::from_be_bytes(value[..].try_into().unwrap()))
+    };
+    let last = number(b"last").unwrap_or(0);
+    for key in 0..7_u64 {
+        let newest = (1..=last).rev().find(|number| number % 7 == key);
+        assert_eq!(number(&key.to_be_bytes()), newest, "of {last}");
+    }
+    last
+}
+
+#[test]
+fn a_write_that_finds_the_buffer_full_is_a_stall() {
+    let engine = buffered(&MemoryEngine::new(), 1);
+    let no_drain = engine.core.shortlived();
+    put(&engine, 1).unwrap();
+    assert_eq!(engine.statistics().stalls, Stalls::default());
+    std::thread::scope(|scope| {
+        scope.spawn(|| put(&engine, 2).unwrap());
+        while engine.statistics().stalls.count == 0 {
+            std::thread::yield_now();
+        }
+        drop(no_drain);
+    });
+    let Stalls { count, total, longest } = engine.statistics().stalls;
+    assert!(count == 1 && total == longest && !total.is_zero());
+}
+
+#[test]
+fn a_batch_larger_than_the_buffer_is_written_through() {
+    let disk = MemoryEngine::new();
+    let engine = buffered(&disk, 1 << 20);
+    let mut batch = WriteBatch::new();
+    batch.put(Family::Default, "key", vec![0; WRITE_THROUGH_BYTES]);
+    engine.write(batch).unwrap();
+    assert_eq!((engine.core.writer().waiting(), disk.statistics().batches), (0, 1));
+}
+
+#[test]
+fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
+    for seed in 0..20 {
+        let mut rng = Rng::new(seed);
+        let disk = MemoryEngine::with_journal();
+        // Some writes go down by themselves.
+        let engine = buffered(&disk, [1, 5_000, 1 << 20][seed as usize % 3]);
+        let mut synced = 0;
+        for number in 1..200 {
+            put(&engine, number).unwrap();
+            assert_eq!(last(&engine), number);
+            if rng.chance(0.05) {
+                engine.sync().unwrap();
+                synced = number;
+            }
+            if rng.chance(0.1) {
+                let found = last(&disk.crash(&mut rng));
+                assert!((synced..=number).contains(&found), "{found} of {synced}..={number}");
+            }
+        }
+        drop(engine);
+        assert_eq!(last(&disk), 199, "the end leaves everything with the engine");
+    }
+}
+
+#[test]
+fn of_locks_that_are_gone_nothing_reaches_the_engine() {
+    let disk = MemoryEngine::with_journal();
+    let engine = buffered(&disk, 1 << 20);
+    let write = |locks: &[(&'static str, bool)]| {
+        let mut batch = WriteBatch::new();
+        for &(key, is_locked) in locks {
+            match is_locked {
+                true => batch.put(Family::Lock, key, "lock"),
+                false => batch.delete(Family::Lock, key),
+            }
+        }
+        engine.write(batch).unwrap();
+    };
+    let locks = |engine: &dyn Engine| {
+        let mut iter = engine.snapshot().unwrap().iter(Family::Lock, &KeyRange::all()).unwrap();
+        let mut more = iter.seek_to_first().unwrap();
+        let mut found = Vec::new();
+        while more {
+            found.push(iter.key_bytes());
+            more = iter.next().unwrap();
+        }
+        found
+    };
+    write(&[("a", true), ("b", true), ("c", true)]);
+    write(&[("a", false), ("a", true), ("b", false)]);
+    write(&[("a", false)]);
+    assert_eq!(engine.core.writer().newest.changes[Family::Lock].bytes(), 5, "c and its lock");
+    engine.sync().unwrap();
+    assert_eq!(locks(&disk), ["c"]);
+    // One that is below stays hidden, however often it comes and goes above.
+    write(&[("c", false), ("d", true)]);
+    write(&[("c", true), ("d", false)]);
+    write(&[("c", false)]);
+    assert_eq!(locks(&engine), Vec::<Bytes>::new());
+    engine.sync().unwrap();
+    assert_eq!(locks(&disk), Vec::<Bytes>::new());
+}
+
+#[test]
+fn everything_goes_down_when_nobody_writes() {
+    let disk = MemoryEngine::new();
+    let engine = buffered(&disk, 1 << 30);
+    let mut batch = WriteBatch::new();
+    batch.put(Family::Default, "key", vec![0; QUIET_BYTES_MIN]);
+    engine.write(batch).unwrap();
+    let found = || disk.snapshot().unwrap().get(Family::Default, b"key").unwrap();
+    while found().is_none() {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn a_failure_below_stops_everything() {
+    let disk = MemoryEngine::with_journal();
+    let engine = buffered(&disk, 1_000);
+    disk.fail_next_write(ErrorKind::Other);
+    // Nobody waits for the write that fails: a later one is told, at the latest when there is no more room.
+    let refused = (1..1_000).find_map(|number| put(&engine, number).err());
+    assert!(matches!(refused, Some(Error::Poisoned { .. })), "{refused:?}");
+    assert!(engine.sync().is_err() && engine.snapshot().is_err());
+}
