@@ -24,7 +24,7 @@ pub struct StoreConfig {
     pub report_ticks: u32,
     /// Ticks of silence after which a member is reported as down.
     pub down_ticks: u64,
-    /// Ticks between two looks for regions that have grown.
+    /// Ticks between two looks for regions that have grown; 0: nobody looks.
     pub split_check_ticks: u32,
     /// When a region is too large.
     pub split: SplitLimits,

@@ -323,7 +323,7 @@ impl<A> Store<A> {
             self.report_progress(region_id, true);
         }
         self.report_due();
-        if self.ticks.is_multiple_of(u64::from(self.config.split_check_ticks.max(1))) {
+        if self.ticks.checked_rem(self.config.split_check_ticks.into()) == Some(0) {
             self.check_grown();
         }
         self.let_sleep(idle);

@@ -51,8 +51,21 @@ pub(crate) enum Meaning {
 }
 
 /// Settings that have the same name here, and of which PD takes an empty value or 0 for one that is not set.
-const DEFAULT_IF_EMPTY: &[&str] =
-    &["log.level", "log.format", "replication.max-replicas", "schedule.max-store-down-time"];
+const DEFAULT_IF_EMPTY: &[&str] = &[
+    "log.level",
+    "log.format",
+    "replication.max-replicas",
+    "schedule.max-store-down-time",
+    "schedule.low-space-ratio",
+];
+
+/// Timers that TiKV turns off by an interval of 0, and that a store here can't do without.
+const ALWAYS_ON: &[&str] = &[
+    "raftstore.pd-heartbeat-tick-interval",
+    "raftstore.pd-store-heartbeat-tick-interval",
+    "raftstore.raft-log-gc-tick-interval",
+    "storage.ttl-check-poll-interval",
+];
 
 /// Their name, our name, and how the value changes on the way.
 type Alias = (&'static str, &'static str, fn(&Input) -> Input);
@@ -91,6 +104,12 @@ pub(crate) fn is_alias(name: &str) -> bool {
     ALIASES.iter().any(|(theirs, ..)| *theirs == name)
 }
 
+/// Whether this value of one of our settings stands for its default.
+pub(crate) fn means_default(name: &str, input: &Input) -> bool {
+    let is_blank = matches!(input, Input::Text(text) if text.trim().is_empty());
+    DEFAULT_IF_EMPTY.contains(&name) && (is_blank || is_zero(input))
+}
+
 /// What `name` with this value means here.
 pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
     if name == "storage.engine"
@@ -98,8 +117,11 @@ pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
     {
         return Meaning::NoEffect { why: Some("the engines here are fjall, rocksdb and memory") };
     }
-    if DEFAULT_IF_EMPTY.contains(&name) && (says_not_set(input) || is_zero(input)) {
+    if means_default(name, input) {
         return Meaning::NotSet;
+    }
+    if ALWAYS_ON.contains(&name) && is_zero(input) {
+        return Meaning::NoEffect { why: Some("this timer can't be turned off") };
     }
     if let Some(setting) = find(name) {
         return Meaning::Ours { setting, input: input.clone() };
@@ -189,7 +211,7 @@ fn says_not_set(input: &Input) -> bool {
 /// Whether it is the number 0, or no time at all.
 fn is_zero(input: &Input) -> bool {
     match input {
-        Input::Integer(0) => true,
+        Input::Integer(0) | Input::Float(0.0) => true,
         Input::Text(text) => typed::duration(text) == Ok(Duration::ZERO),
         _ => false,
     }

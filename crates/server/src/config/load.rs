@@ -11,7 +11,7 @@ use crate::Roles;
 
 use super::{
     Address, ByteSize, Config, EngineKind, Input, LoadError, Location, LogLevel, Machine, Problem,
-    SETTINGS, SecuritySettings, Setting, file, foreign, validate,
+    SETTINGS, Setting, file, foreign, validate,
 };
 
 /// Where a value came from.
@@ -358,10 +358,10 @@ impl Layers {
         }
     }
 
-    /// What was set of one section.
-    pub(super) fn into_security(self) -> Result<SecuritySettings, LoadError> {
+    /// What was set, without the checks that a server needs.
+    pub(super) fn into_config(self) -> Result<Config, LoadError> {
         match self.errors.is_empty() {
-            true => Ok(self.config.security),
+            true => Ok(self.config),
             false => Err(LoadError { problems: self.errors }),
         }
     }
@@ -430,10 +430,15 @@ impl Layers {
         } else if follows("coprocessor.region-split-size", "coprocessor.region-max-size", SMALLER) {
             regions.region_split_size = regions.region_max_size.share(2, 3);
         }
-        if follows("coprocessor.region-max-keys", "coprocessor.region-split-keys", LARGER) {
-            regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
-        } else if follows("coprocessor.region-split-keys", "coprocessor.region-max-keys", SMALLER) {
+        let keys = "coprocessor.region-split-keys";
+        if follows(keys, "coprocessor.region-max-keys", SMALLER) {
             regions.region_split_keys = regions.region_max_keys / 3 * 2;
+        } else if follows(keys, "coprocessor.region-split-size", "10,000 for each MiB of") {
+            let mebibytes = regions.region_split_size.0.div_ceil(1 << 20).max(1);
+            regions.region_split_keys = usize::try_from(mebibytes * 10_000).unwrap_or(usize::MAX);
+        }
+        if follows("coprocessor.region-max-keys", keys, LARGER) {
+            regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
         }
         let (election, heartbeat) =
             ("raftstore.raft-election-timeout-ticks", "raftstore.raft-heartbeat-ticks");

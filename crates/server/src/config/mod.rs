@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use types::ApiMode;
 
 mod address;
+mod client;
 mod file;
 mod foreign;
 mod load;
@@ -32,6 +33,7 @@ mod value;
 mod tests;
 
 pub use address::advertised;
+pub use client::ClientSettings;
 pub use load::{Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use problem::{LoadError, Location, Problem};
@@ -157,7 +159,7 @@ settings! {
         initial_cluster "scheduler.initial-cluster": Vec<String> = Vec::new();
         /// Addresses of schedulers whose cluster this one joins, if it has no data. Empty: it begins a new one.
         join "scheduler.join": Vec<String> = Vec::new();
-        /// Schedulers that a store joins when its process has none of its own.
+        /// Schedulers that a store joins when its process has none of its own, and that the command line asks.
         endpoints "scheduler.endpoints": Vec<String> = vec!["127.0.0.1:2379".to_owned()];
     }
     /// Encryption. The names are TiKV's; PD's cacert-path is ca-path. With these files all connections are encrypted, and whoever
@@ -249,7 +251,7 @@ settings! {
         raft_log_gc_tick_interval "raftstore.raft-log-gc-tick-interval": Duration = Duration::from_secs(3);
         /// Entries of a region's log beyond which it is compacted.
         raft_log_gc_count_limit "raftstore.raft-log-gc-count-limit": usize = 73_000;
-        /// How often regions are looked at that may be too large.
+        /// How often regions are looked at that may be too large. 0s: never; regions are cut on request only.
         split_region_check_tick_interval "raftstore.split-region-check-tick-interval": Duration = Duration::from_secs(10);
         /// For tests and benchmarks only: by how much each sync of the Raft log takes longer than the disk needs.
         test_sync_delay "raftstore.test-sync-delay": Duration = Duration::ZERO;
@@ -262,7 +264,7 @@ settings! {
         region_split_size "coprocessor.region-split-size": ByteSize = ByteSize::mib(96);
         /// Keys beyond which a region is cut.
         region_max_keys "coprocessor.region-max-keys": usize = 1_440_000;
-        /// Keys of the pieces.
+        /// Keys of the pieces. If only sizes are set: 10,000 for each MiB of region-split-size.
         region_split_keys "coprocessor.region-split-keys": usize = 960_000;
     }
     /// The threads of reads that take long. They give way to all others.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use scheduler::{ChangeStyle, ScheduleConfig};
 use serde_json::Value;
 
-use super::{Config, Input, ReplicationSettings, SETTINGS, ScheduleSettings, Setting};
+use super::{Config, Input, ReplicationSettings, SETTINGS, ScheduleSettings, Setting, foreign};
 
 /// What settings of placement are about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,7 +122,11 @@ pub(crate) fn change_placement(
     let mut config = Config::with_placement(schedule);
     for (key, value) in values {
         let setting = section.find(key).ok_or_else(|| format!("config item {key} not found"))?;
-        (setting.set)(&mut config, &input(value)).map_err(|why| format!("{key} {why}"))?;
+        let mut input = input(value);
+        if foreign::means_default(setting.name, &input) {
+            input = Input::Text((setting.to_text)(&Config::default()));
+        }
+        (setting.set)(&mut config, &input).map_err(|why| format!("{key} {why}"))?;
     }
     config.schedule.check().map_err(|(name, why)| format!("{name} {why}"))?;
     config.replication.check().map_err(|(name, why)| format!("{name} {why}"))?;
@@ -250,6 +254,16 @@ mod tests {
             assert!(error.contains(why), "{error}");
             assert_eq!(schedule, before);
         }
+    }
+
+    #[test]
+    fn zero_means_the_default_as_in_a_file() {
+        let mut schedule = ScheduleConfig::default();
+        change(&mut schedule, json!({ "max-store-down-time": "5m", "low-space-ratio": 0.5 }))
+            .unwrap();
+        change(&mut schedule, json!({ "max-store-down-time": "0s", "low-space-ratio": 0.0 }))
+            .unwrap();
+        assert_eq!(schedule, ScheduleConfig::default());
     }
 
     #[test]

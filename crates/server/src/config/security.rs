@@ -1,11 +1,11 @@
-//! What the settings of `[security]` come to: certificates in use. And the same settings for programs that only ask servers.
+//! What the settings of `[security]` come to: certificates in use.
 
 use std::{path::PathBuf, sync::Arc};
 
 use tls::{Files, Security};
 use types::{ApiMode, Code};
 
-use super::{LoadError, SecuritySettings, Sources, load::merge};
+use super::SecuritySettings;
 use crate::{StartError, entrance::Access, rights::Rights};
 
 impl SecuritySettings {
@@ -41,13 +41,5 @@ impl SecuritySettings {
             false => Some(Arc::new(Rights::open(&self.roles_path, api)?)),
         };
         Ok(Access { security: self.open()?, rights })
-    }
-
-    /// The settings of this section alone. A program that asks servers is not stopped by what else a file has.
-    ///
-    /// # Errors
-    /// A file that can't be parsed, or a value that can't be.
-    pub fn load(sources: Sources) -> Result<SecuritySettings, LoadError> {
-        merge(sources, |name| name.starts_with("security.")).into_security()
     }
 }

@@ -280,6 +280,18 @@ fn time_to_live_is_an_api_mode_here() {
 }
 
 #[test]
+fn zeros_that_tikv_and_pd_take_stop_no_start() {
+    let text = "schedule.low-space-ratio = 0.0\n[raftstore]\nraft-log-gc-tick-interval = \"0s\"\n\
+                split-region-check-tick-interval = \"0s\"\n";
+    let loaded = load(with_file(text)).unwrap();
+    let mut expected = load(with_file("")).unwrap().config;
+    expected.raftstore.split_region_check_tick_interval = Duration::ZERO;
+    assert_eq!(loaded.config, expected);
+    let [warning] = &loaded.warnings[..] else { panic!("{:?}", loaded.warnings) };
+    assert!(warning.message.ends_with("can't be turned off"), "{warning}");
+}
+
+#[test]
 fn limits_follow_from_those_that_are_set() {
     let regions = |text: &str| {
         let loaded = load(with_file(&format!("[coprocessor]\n{text}"))).unwrap();
@@ -289,6 +301,8 @@ fn limits_follow_from_those_that_are_set() {
     assert_eq!((split.region_max_size, split.region_max_keys), (ByteSize::mib(384), 150));
     let max = regions("region-max-size = \"30MB\"\nregion-max-keys = 30\n");
     assert_eq!((max.region_split_size, max.region_split_keys), (ByteSize::mib(20), 20));
+    let large = regions("region-split-size = \"256MB\"\n");
+    assert_eq!((large.region_split_keys, large.region_max_keys), (2_560_000, 3_840_000));
     let old = load(with_file("[raftstore]\nregion-split-size = \"32MB\"\n")).unwrap();
     assert_eq!(old.config.coprocessor.region_max_size, ByteSize::mib(48));
     let origin = old.origin("coprocessor.region-max-size").to_string();
@@ -466,7 +480,7 @@ data-dir = \"\"
 [memory]
 limit = \"1MB\"
 [raftstore]
-pd-heartbeat-tick-interval = \"0s\"
+pd-heartbeat-tick-interval = \"1ms\"
 ";
     insta::assert_snapshot!(errors_of(text), @r#"
     TK1022: tinykv.toml:2:1 server.addr is 127.0.0.1:2379, where scheduler.addr listens too / give each a port of its own; port 0 takes a free one

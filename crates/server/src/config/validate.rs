@@ -119,20 +119,22 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         ("raftstore.pd-heartbeat-tick-interval", config.raftstore.pd_heartbeat_tick_interval),
         ("raftstore.raft-base-tick-interval", config.raftstore.raft_base_tick_interval),
         ("raftstore.raft-log-gc-tick-interval", config.raftstore.raft_log_gc_tick_interval),
-        (
-            "raftstore.split-region-check-tick-interval",
-            config.raftstore.split_region_check_tick_interval,
-        ),
     ] {
         // Shorter would be a busy loop, not a timer.
         if interval < Duration::from_millis(10) {
             found.push(Finding::invalid(setting, "is shorter than 10ms"));
         }
     }
-    let interval = config.resolved_ts.advance_ts_interval;
-    if !interval.is_zero() && interval < Duration::from_millis(10) {
-        let what = "is shorter than 10ms, and not 0s";
-        found.push(Finding::invalid("resolved-ts.advance-ts-interval", what));
+    for (setting, interval) in [
+        ("resolved-ts.advance-ts-interval", config.resolved_ts.advance_ts_interval),
+        (
+            "raftstore.split-region-check-tick-interval",
+            config.raftstore.split_region_check_tick_interval,
+        ),
+    ] {
+        if !interval.is_zero() && interval < Duration::from_millis(10) {
+            found.push(Finding::invalid(setting, "is shorter than 10ms, and not 0s"));
+        }
     }
     if config.readpool.max_tasks_per_worker == 0 {
         let what = "is 0: no long read could wait for a thread";

@@ -13,7 +13,7 @@ use serde_json::json;
 use server::{
     Roles,
     config::{
-        self, Base, File, Flag, LoadError, Loaded, Machine, Problem, SecuritySettings, Sources,
+        self, Base, ClientSettings, File, Flag, LoadError, Loaded, Machine, Problem, Sources,
     },
 };
 use tls::Security;
@@ -106,13 +106,16 @@ pub(super) fn endpoints_flag(global: &Global) -> Option<Flag> {
     (!named.is_empty()).then(endpoints)
 }
 
-/// How servers are spoken with: by TLS, if certificates are named. The settings are those of a server, and may stand in its
-/// file.
+/// How servers are spoken with: by TLS, if certificates are named.
 pub(super) fn security(global: &Global) -> Result<Security, CliError> {
-    let none = Roles { scheduler: false, store: false };
-    let settings = SecuritySettings::load(sources(global, Base::Server, none, Vec::new())?)?;
-    let opened = settings.open();
+    let opened = client_settings(global)?.security.open();
     opened.map_err(|error| CliError::new(error.code(), error.to_string()))
+}
+
+/// What file, environment and flags say to a command that asks servers.
+pub(super) fn client_settings(global: &Global) -> Result<ClientSettings, CliError> {
+    let none = Roles { scheduler: false, store: false };
+    Ok(ClientSettings::load(sources(global, Base::Server, none, Vec::new())?)?)
 }
 
 fn sources(

@@ -93,13 +93,19 @@ pub struct Global {
 }
 
 impl Global {
-    /// Where the scheduler is: as named, else on this machine.
+    /// Where the scheduler is: as named, else as `scheduler.endpoints` says, which is this machine by default.
     pub fn endpoints(&self) -> Vec<String> {
-        // What is no address, or asks for TLS, is left as it is: the client knows what to say.
-        let tidy = |text| address::host_port(text).unwrap_or(text).to_owned();
-        let named = self.named_endpoints.iter().flat_map(|text| address::several(text)).map(tidy);
-        let named: Vec<String> = named.collect();
-        if named.is_empty() { vec!["127.0.0.1:2379".to_owned()] } else { named }
+        // The client explains what is no address, or asks for TLS in vain.
+        let tidy = |texts: &[String]| -> Vec<String> {
+            let each = texts.iter().flat_map(|text| address::several(text));
+            each.map(|text| address::host_port(text).unwrap_or(text).to_owned()).collect()
+        };
+        let named = tidy(&self.named_endpoints);
+        if !named.is_empty() {
+            return named;
+        }
+        // Broken settings name no scheduler. They are reported when the certificates are looked up.
+        config::client_settings(self).map(|settings| tidy(&settings.endpoints)).unwrap_or_default()
     }
 }
 
@@ -224,11 +230,16 @@ mod tests {
             let args = [&["tinykv", "status"], args].concat();
             Cli::try_parse_from(args).unwrap().global.endpoints()
         };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "pd.endpoints = ['http://a:1', 'b:2']\nnonsense = 1").unwrap();
         for args in [
             &["-e", "a:1,b:2"][..],
             &["-e", " http://a:1/ , http://b:2"],
             &["-e", "a:1 b:2"],
             &["-e", "a:1", "-e", "b:2"],
+            &["--config", "scheduler.endpoints=a:1,b:2"],
+            &["--config", "scheduler.endpoints=c:3", "-e", "a:1,b:2"],
+            &["--config-file", file.path().to_str().unwrap()],
         ] {
             assert_eq!(endpoints(args), ["a:1", "b:2"], "{args:?}");
         }
