@@ -235,6 +235,9 @@ impl Error {
             Error::BadAnswer { .. } => {
                 Some("Client and server do not understand each other's protocol.")
             }
+            _ if self.is_leaderless() => Some(
+                "A scheduler is there, but none leads: an election needs more than half of the members.",
+            ),
             _ => None,
         }
     }
@@ -245,7 +248,21 @@ impl Error {
             Error::BadAnswer { .. } => {
                 "check that the address is a TiKV-compatible cluster, and report it with both versions"
             }
+            _ if self.is_leaderless() => {
+                "start the other members again; only if their data are lost: tinykv recover scheduler"
+            }
             other => other.code().entry().remedy,
+        }
+    }
+
+    /// Whether a scheduler has answered, but only that it does not lead.
+    fn is_leaderless(&self) -> bool {
+        match self {
+            Error::SchedulerUnreachable { failures } => {
+                failures.iter().any(|failure| failure.reason.contains("not leader"))
+            }
+            Error::Timeout { cause: Some(cause), .. } => cause.is_leaderless(),
+            _ => false,
         }
     }
 }
@@ -342,5 +359,17 @@ mod tests {
             assert_eq!(error.kind(), Kind::Undetermined);
             assert_eq!(error.code(), Code::Undetermined);
         }
+    }
+
+    #[test]
+    fn a_scheduler_without_a_majority_is_not_called_absent() {
+        let failed = |reasons: [&str; 2]| {
+            let failure =
+                |reason: &str| EndpointFailure { endpoint: "a:1".into(), reason: reason.into() };
+            Error::SchedulerUnreachable { failures: reasons.map(failure).into() }
+        };
+        assert_eq!(failed(["refused", "refused"]).cause(), None);
+        let alone = failed(["refused", "not leader"]);
+        assert!(alone.cause().is_some() && alone.help().starts_with("start the other members"));
     }
 }

@@ -4,7 +4,10 @@ use std::cmp::Reverse;
 
 use types::{PeerRole, StoreId, limits};
 
-use crate::cluster::{Liveness, Picture, RegionInfo, StoreState};
+use crate::{
+    ScheduleConfig, StoreStats,
+    cluster::{Liveness, Picture, RegionInfo, StoreState},
+};
 
 /// Why a store is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,16 @@ impl Refusal {
     }
 }
 
+impl ScheduleConfig {
+    /// Whether a store has too little space for new peers.
+    pub fn is_low_on_space(&self, stats: &StoreStats) -> bool {
+        let used = stats.capacity.saturating_sub(stats.available) as f64;
+        stats.available < limits::LOW_SPACE_BYTES
+            && stats.capacity > 0
+            && self.low_space_ratio * stats.capacity as f64 <= used
+    }
+}
+
 impl Picture<'_> {
     /// Why `store` may not get a new peer.
     pub(crate) fn refuses_peer(&self, store: StoreId) -> Option<Refusal> {
@@ -51,13 +64,9 @@ impl Picture<'_> {
         }
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
         let Some(stats) = stats else { return Some(Refusal::Disconnected) };
-        let used = stats.capacity.saturating_sub(stats.available) as f64;
         let receiving = stats.receiving_snapshots.saturating_add(stats.applying_snapshots);
         let pending = self.regions.of_store(store).pending;
-        let is_low = stats.available < limits::LOW_SPACE_BYTES
-            && stats.capacity > 0
-            && self.config.low_space_ratio * stats.capacity as f64 <= used;
-        if is_low {
+        if self.config.is_low_on_space(stats) {
             Some(Refusal::LowSpace)
         } else if self.config.max_snapshot_count <= receiving {
             Some(Refusal::Snapshots)

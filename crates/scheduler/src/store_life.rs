@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use types::StoreId;
 
 use crate::{
-    Answer, Error, Record, Result, Scheduler, Store, StoreState, cluster::Liveness,
+    Answer, Error, Record, Result, Scheduler, Store, StoreState,
+    cluster::{KnownStore, Liveness},
     recovery::is_anything_lost,
 };
 
@@ -33,26 +34,66 @@ impl Scheduler {
         Ok(answer)
     }
 
-    /// Whether a store that is sent away can ever be gone: what it holds has room on the others. A store that is silent for a
-    /// while may still take something; one that is down may not.
+    /// Whether a store that is sent away can ever be gone: what it holds has room on the others.
     ///
     /// # Errors
     /// `NoRoomElsewhere`.
     pub fn check_removal(&self, id: StoreId) -> Result<()> {
-        let health = self.health();
-        let takes = |other: &&StoreId| {
-            **other != id
-                && health.state(**other) == Some(StoreState::Up)
-                && health.liveness(**other) != Liveness::Down
-        };
-        let others = self.cluster.stores.iter().filter(|(id, _)| takes(id));
-        let others = self.schedule_config().places(others.map(|(_, known)| &known.store));
+        let others = self.schedule_config().places(self.heirs(id).map(|known| &known.store));
         let replicas = self.cluster.config.max_peer_count;
         let regions = self.cluster.regions.of_store(id).regions;
         match regions == 0 || usize::try_from(replicas).is_ok_and(|wanted| wanted <= others) {
             true => Ok(()),
             false => Err(Error::NoRoomElsewhere { id, regions, replicas, others }),
         }
+    }
+
+    /// Why a store that was sent away stays until an operator acts, and what to do. `None`: nothing is known to keep it.
+    pub fn removal_obstacle(&self, id: StoreId) -> Option<String> {
+        let regions = self.cluster.regions.of_store(id).regions;
+        if regions == 0 || self.health().state(id) != Some(StoreState::Offline) {
+            return None;
+        }
+        if let Err(error) = self.check_removal(id) {
+            return Some(format!("{error}; start another one, or lower max-replicas"));
+        }
+        if self.schedule_config().replica_schedule_limit == 0 {
+            return Some(format!(
+                "store {id} can't leave: its regions ({regions}) are not moved while replica-schedule-limit is 0; raise it"
+            ));
+        }
+        let stranded = self.regions_without_space(id);
+        (0 < stranded).then(|| {
+            format!(
+                "store {id} can't leave: every store that could take its regions ({stranded}) is low on space; make room, or start another one"
+            )
+        })
+    }
+
+    /// The stores that may take replicas of `id`. A store that is silent for a while still may; one that is down may not.
+    fn heirs(&self, id: StoreId) -> impl Iterator<Item = &KnownStore> {
+        let health = self.health();
+        self.cluster.stores.values().filter(move |KnownStore { store, .. }| {
+            store.id != id
+                && store.state == StoreState::Up
+                && health.liveness(store.id) != Liveness::Down
+        })
+    }
+
+    /// How many regions of `id` need a new replica for which no store has space.
+    fn regions_without_space(&self, id: StoreId) -> usize {
+        let is_low = |stats| self.schedule_config().is_low_on_space(stats);
+        let roomy = self.heirs(id).filter(|known| !known.stats.as_ref().is_some_and(is_low));
+        let roomy: Vec<StoreId> = roomy.map(|known| known.store.id).collect();
+        let replicas = self.cluster.config.max_peer_count as usize;
+        if replicas <= roomy.len() {
+            return 0;
+        }
+        let regions = self.cluster.regions.iter().map(|info| &info.region);
+        regions
+            .filter(|region| region.peer_on(id).is_some() && region.peers.len() <= replicas)
+            .filter(|region| roomy.iter().all(|store| region.peer_on(*store).is_some()))
+            .count()
     }
 
     /// Takes back that a store was sent away. What has moved meanwhile moves back as balance demands.

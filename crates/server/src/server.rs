@@ -7,7 +7,7 @@ use runtime::{Clock, Fs, real::RealClock, real::RealFs};
 use storage::Storage;
 use tls::Security;
 use tokio::{sync::watch, task::JoinSet};
-use types::{ClusterId, StoreId};
+use types::{ClusterId, Code, StoreId};
 
 use crate::{
     Config, StartError, StopCause,
@@ -112,6 +112,20 @@ impl Process {
     }
 }
 
+/// Refuses a data directory that is a file or lies below one, which would look like a failing disk later.
+fn check_data_dir(config: &Config) -> Result<(), StartError> {
+    let existing = config.node.data_dir.ancestors().find(|path| path.exists());
+    match existing.filter(|path| !path.is_dir() && !config.keeps_nothing()) {
+        Some(file) => {
+            let message = format!("node.data-dir needs a folder, and {} is a file", file.display());
+            Err(StartError::new(Code::InvalidSetting, message).with_remedy(
+                "name a folder with --data; a configuration file goes with --config-file",
+            ))
+        }
+        None => Ok(()),
+    }
+}
+
 /// A running process. Dropping it stops it at once; [`Server::shutdown`] stops it gracefully.
 #[derive(Debug)]
 pub struct Server {
@@ -134,6 +148,7 @@ impl Server {
     /// The future is boxed, here and in [`Server::shutdown`]: whoever awaits it would compile the start of a store again.
     pub fn start(config: Config, roles: Roles) -> BoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
+            check_data_dir(&config)?;
             let config = Arc::new(config);
             let access = config.security.access(config.storage.api)?;
             let mut waiting = None;

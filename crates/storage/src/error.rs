@@ -13,7 +13,7 @@ pub enum Error {
     #[error(transparent)]
     Region(#[from] RegionError),
     /// The cluster holds the other kind of data (API mode v1).
-    #[error("this cluster holds {held} data; a {wanted} write would make it unreadable")]
+    #[error("this cluster holds {held} data; the request is for {wanted} data")]
     KeyModeConflict {
         /// What the first write latched.
         held: KeyMode,

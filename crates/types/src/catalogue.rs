@@ -298,8 +298,8 @@ catalogue! {
     }
     InvalidRequest = "TK4108" {
         title: "the request makes no sense",
-        cause: "A field that is needed is missing, or two of them contradict each other.",
-        remedy: "the message names the field",
+        cause: "It names something that does not exist, lacks something, or asks for what can't be done.",
+        remedy: "correct what the message names",
         retryable: false, alias: ""
     }
     Unsupported = "TK4109" {

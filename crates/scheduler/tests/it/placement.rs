@@ -138,6 +138,8 @@ enum Command {
     RemoveStore(u64),
     /// That is taken back. Example: restore_store 2
     RestoreStore(u64),
+    /// What keeps a store from leaving. Example: obstacle 2
+    Obstacle(u64),
     /// Stores that are gone for good are forgotten.
     Forget,
     /// The stores and what they hold.
@@ -362,6 +364,9 @@ impl Board {
             }
             Command::RemoveStore(id) => out = shown(self.scheduler.remove_store(StoreId(*id))),
             Command::RestoreStore(id) => out = shown(self.scheduler.restore_store(StoreId(*id))),
+            Command::Obstacle(id) => {
+                out = self.scheduler.removal_obstacle(StoreId(*id)).unwrap_or("nothing".into());
+            }
             Command::Forget => {
                 let gone = self.scheduler.forget_tombstones()?.value;
                 out = format!("forgotten: {gone:?}");

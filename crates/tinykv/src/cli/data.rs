@@ -399,8 +399,10 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     };
     match Client::connect(&global.endpoints(), options).await {
         Ok(client) => Ok(client),
-        Err(error) if error.code() == Code::SchedulerUnreachable => Err(CliError::from(error)
-            .with_remedy("tinykv dev starts a cluster here; -e HOST:PORT names another one")),
+        Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
+            Err(CliError::from(error)
+                .with_remedy("tinykv dev starts a cluster here; -e HOST:PORT names another one"))
+        }
         Err(error) if error.code() == Code::InvalidRequest => Err(CliError::from(error)
             .with_cause("The address of a scheduler is a name or number and a port.")
             .with_remedy("-e 127.0.0.1:2379, or TINYKV_ENDPOINTS=127.0.0.1:2379")),
@@ -758,7 +760,7 @@ mod tests {
         assert!(parse(&["k"]).is_err());
         insta::assert_snapshot!(cas_usage("with --absent there is no EXPECTED value").to_text(Style::Plain), @r"
         error[TK4108]: with --absent there is no EXPECTED value
-          cause  A field that is needed is missing, or two of them contradict each other.
+          cause  It names something that does not exist, lacks something, or asks for what can't be done.
           try    tinykv cas KEY EXPECTED NEW, or: tinykv cas --absent KEY NEW
         ");
     }

@@ -105,13 +105,11 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
     }
     match block_on(look_at_cluster(global)) {
         Ok(found) => findings.extend(found),
+        // The settings say where the cluster is, and what is wrong with them was said above.
+        Err(_) if config::client_settings(global).is_err() => {}
         // Somebody has pressed Ctrl-C.
         Err(error) if error.code().is_none() => return Err(error),
-        Err(error) => findings.push(Finding::bad(
-            "cluster",
-            error.to_string(),
-            "name its scheduler with -e HOST:PORT, or start it",
-        )),
+        Err(error) => findings.push(Finding::bad("cluster", error.to_string(), error.remedy())),
     }
     let text = match global.output {
         Format::Json => {
@@ -243,7 +241,7 @@ async fn look_at_cluster(global: &Global) -> Result<Vec<Finding>, CliError> {
     }
     let mut findings =
         vec![judge_round_trip(median(round_trips)), judge_clock(clock.wall_ms(), scheduler_ms)];
-    let status = Status::new(&Facts::ask(&client).await?);
+    let status = Status::new(&Facts::ask(global, &client).await?);
     let remedy = "docs/OPERATIONS.md says what brings it back; `tinykv status` shows the whole";
     findings
         .extend(status.problems().iter().map(|problem| Finding::bad("cluster", problem, remedy)));

@@ -163,6 +163,11 @@ impl CliError {
         self
     }
 
+    /// Names the commands that list what exists, if the request was refused as invalid.
+    pub(super) fn listed_by(self, remedy: &str) -> CliError {
+        if self.code() == Some(Code::InvalidRequest) { self.with_remedy(remedy) } else { self }
+    }
+
     /// Says whether the same command may succeed later, where that is known better than from the code.
     pub fn with_retryable(mut self, retryable: bool) -> CliError {
         if let Some(report) = self.reports.last_mut() {
@@ -199,6 +204,11 @@ impl CliError {
     /// The code of the first report.
     pub fn code(&self) -> Option<Code> {
         self.reports.first().map(|report| report.code)
+    }
+
+    /// The remedy of the first report.
+    pub(super) fn remedy(&self) -> &str {
+        self.reports.first().map_or("", |report| &report.remedy)
     }
 
     /// Prints the error to stderr in the form that `global` asks for, and says how the process ends.

@@ -87,7 +87,9 @@ pub(super) fn run(global: &Global, args: OperatorsArgs) -> Result<(), CliError> 
             Some(Action::Cancel { region }) => (Method::Delete, format!("operators/{region}")),
             Some(action) => (Method::Post(wanted(global, action).await?), "operators".to_owned()),
         };
-        pd::ask(global, method, &path).await
+        let remedy =
+            "`tinykv regions` lists regions and their stores, `tinykv operators` what is under way";
+        pd::ask(global, method, &path).await.map_err(|error| error.listed_by(remedy))
     })?;
     let text = match (global.output, &answer) {
         (Format::Json, _) => format!("{answer}\n"),

@@ -56,7 +56,7 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
             }
         };
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
-        let mut facts = Facts::ask(&client).await?;
+        let mut facts = Facts::ask(global, &client).await?;
         facts.regions.retain(|info| {
             let region = &info.region;
             key.as_ref().is_none_or(|key| region.range.contains(key))

@@ -51,11 +51,13 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     let wants_leader = matches!(args.action, Some(Action::Leader));
     let members = block_on(async {
         let client = connect(global).await?;
-        match args.action {
-            None | Some(Action::Members | Action::Leader) => {}
-            Some(Action::Transfer { id }) => client.transfer_leader(id).await?,
-            Some(Action::Remove { id }) => client.remove_member(id).await?,
-        }
+        let done = match args.action {
+            None | Some(Action::Members | Action::Leader) => Ok(()),
+            Some(Action::Transfer { id }) => client.transfer_leader(id).await,
+            Some(Action::Remove { id }) => client.remove_member(id).await,
+        };
+        let remedy = "`tinykv scheduler members` lists the members with their ids and votes";
+        done.map_err(|error| CliError::from(error).listed_by(remedy))?;
         let members = client.members().await?;
         Ok(match wants_leader {
             true => Members { members, ..Members::default() },

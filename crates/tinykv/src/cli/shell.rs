@@ -189,7 +189,7 @@ impl Repl {
             Some(Command::Rollback) => self.rollback()?,
             Some(Command::Data(op)) => self.perform(&op)?,
             Some(Command::Status) => {
-                let status = self.wait(status::gather(&self.client))?;
+                let status = self.wait(status::gather(&self.global, &self.client))?;
                 let text = match format {
                     Format::Json => status.to_json(),
                     Format::Table | Format::Plain => status.to_text(self.global.color.stdout()),

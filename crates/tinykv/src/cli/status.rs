@@ -103,7 +103,7 @@ struct Regions {
 
 /// `tinykv status`.
 pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
-    let status = block_on(async { gather(&connect(global).await?).await })?;
+    let status = block_on(async { gather(global, &connect(global).await?).await })?;
     let text = match global.output {
         Format::Json => status.to_json(),
         Format::Table => status.to_text(global.color.stdout()),
@@ -118,8 +118,8 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
 }
 
 /// Looks at a cluster.
-pub(super) async fn gather(client: &Client) -> Result<Status, CliError> {
-    Ok(Status::new(&Facts::ask(client).await?))
+pub(super) async fn gather(global: &Global, client: &Client) -> Result<Status, CliError> {
+    Ok(Status::new(&Facts::ask(global, client).await?))
 }
 
 impl Status {
@@ -306,6 +306,7 @@ mod tests {
             levels: None,
             stores,
             unreached: BTreeMap::new(),
+            obstacles: Vec::new(),
             open: Vec::new(),
             regions: regions.to_vec(),
         }
@@ -429,14 +430,13 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_can_never_leave_is_named_with_the_numbers() {
+    fn a_store_that_leaves_is_a_problem_only_if_something_keeps_it() {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].0.state = StoreState::Offline;
         let regions = [region(1, Some(1), &[])];
-        let stuck = status(stores.clone(), &regions);
-        let why = "store 3 can't leave: its regions (1) need 3 replicas each, and other stores in service are 2; \
-                   start another one, or lower max-replicas";
-        assert_eq!(stuck.problems, [why]);
+        let obstacles = vec!["store 3 can't leave".to_owned()];
+        let stuck = Status::new(&Facts { obstacles, ..facts(stores.clone(), &regions) });
+        assert_eq!(stuck.problems, ["store 3 can't leave"]);
         stores.push(store(4, 0));
         let on_its_way = status(stores, &regions);
         assert_eq!(on_its_way.problems, [""; 0]);

@@ -45,7 +45,7 @@ enum Action {
 pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
     let (method, path, said) = match args.action {
         None => {
-            let status = block_on(async { status::gather(&connect(global).await?).await })?;
+            let status = block_on(async { status::gather(global, &connect(global).await?).await })?;
             let text = status.stores_as(global.output);
             return Ok(io::stdout().lock().write_all(text.as_bytes())?);
         }
@@ -63,7 +63,8 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
             (Method::Delete, path, "stores that were gone are forgotten\n".to_owned())
         }
     };
-    block_on(pd::ask(global, method, &path))?;
+    block_on(pd::ask(global, method, &path))
+        .map_err(|error| error.listed_by("`tinykv stores` lists the stores with their ids"))?;
     if !global.quiet {
         io::stderr().lock().write_all(said.as_bytes())?;
     }

@@ -187,6 +187,21 @@ fn stores_regions_and_operators_need_no_curl() {
     let upper = world.ok(&["regions", "z", "-o", "plain"]);
     assert!(upper.contains("\tm\\xff\t∞\t"), "{upper}");
     assert_eq!(world.ok(&["regions", "--check", "down-peer"]), "");
+
+    for (command, lists) in [
+        (["stores", "remove", "99"], "`tinykv stores`"),
+        (["operators", "show", "99"], "`tinykv regions`"),
+        (["scheduler", "remove", "99"], "`tinykv scheduler members`"),
+    ] {
+        let said = world.run(&command).stderr;
+        assert!(said.contains(&format!("try    {lists} lists")), "{said}");
+    }
+
+    world.ok(&["stores", "remove", &store, "--force", "--quiet"]);
+    let status = world.run(&["status"]);
+    let said = String::from_utf8(status.stdout).unwrap();
+    assert!(said.contains(&format!("! store {store} can't leave: its regions (2)")), "{said}");
+    assert_eq!(status.code, Some(8));
 }
 
 #[test]

@@ -95,3 +95,22 @@ fn colours_can_be_forced() {
         String::from_utf8_lossy(&output.stderr).starts_with("\u{1b}[1;31merror[TK2001]\u{1b}[0m: ")
     );
 }
+
+#[test]
+fn advice_is_about_what_went_wrong() {
+    let dir = tempfile::tempdir().unwrap();
+    let [file, missing] =
+        ["file", "missing"].map(|name| dir.path().join(name).display().to_string());
+    std::fs::write(&file, "x = [").unwrap();
+    for (command, advice) in [
+        (&["start", "--data", &file][..], "name a folder"),
+        (&["start", "--data", &format!("{file}/below")], "name a folder"),
+        (&["backup", "list", &missing], "check the path"),
+        (&["backup", "list", "s3://"], "check the bucket"),
+    ] {
+        let (_, said) = failure(command);
+        assert!(said.contains(&format!("try    {advice}")), "{said}");
+    }
+    let doctor = String::from_utf8(tinykv(&["doctor", "--config-file", &file]).stdout).unwrap();
+    assert!(doctor.contains("config check") && !doctor.contains("cluster"), "{doctor}");
+}

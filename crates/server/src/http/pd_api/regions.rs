@@ -67,7 +67,7 @@ pub(super) async fn with_trouble(State(pd): State<PdService>, Path(what): Path<S
         "learner-peer" => {
             |_, info, _| info.region.peers.iter().any(|peer| peer.role == PeerRole::Learner)
         }
-        "empty-region" => |_, info, _| info.approximate_size <= 1 << 20,
+        "empty-region" => |_, info, _| info.approximate_size <= types::limits::REGION_WEIGHT_MIN,
         "one-machine" => |scheduler, info, _| scheduler.stops_with_a_machine(info),
         _ => return Err(Refused::bad_request(format!("no check is called {what}"))),
     };

@@ -109,7 +109,7 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
     };
     let nanoseconds = |now: &Now| now.wall_ms.saturating_mul(1_000_000);
     let silence = last_heartbeat.map(|heard| now.monotonic.saturating_sub(heard.monotonic));
-    json!({
+    let mut shown = json!({
         "store": {
             "id": store.id.0,
             "address": store.address,
@@ -138,7 +138,11 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "applying_snap_count": stats.applying_snapshots,
             "is_busy": stats.is_busy,
         },
-    })
+    });
+    if let Some(obstacle) = scheduler.removal_obstacle(store.id) {
+        shown["status"]["removal_obstacle"] = obstacle.into();
+    }
+    shown
 }
 
 /// PD's word for how a store is: of one in service also whether it was heard of.

@@ -167,11 +167,16 @@ fn keys(number: u64) -> String {
     count(usize::try_from(number).unwrap_or(usize::MAX), "key")
 }
 
-/// The same, where there should be some already.
+/// The backups in a place that should have some already.
 fn existing(dir: &Path) -> Result<Repository, CliError> {
     let repository = repository(dir)?;
     if !dir.to_string_lossy().contains("://") && !dir.is_dir() {
-        return Err(backup::Error::NotFound(format!("there is no folder {}", dir.display())).into());
+        return Err(CliError::new(
+            Code::BackupNotFound,
+            format!("there is no folder {}", dir.display()),
+        )
+        .with_cause("The path is wrong, its disk is not mounted, or no backup was made there yet.")
+        .with_remedy("check the path; `tinykv backup DIR` makes the first backup"));
     }
     Ok(repository)
 }
@@ -197,6 +202,14 @@ impl From<backup::Error> for CliError {
     fn from(error: backup::Error) -> CliError {
         match error {
             backup::Error::Cluster(error) => error.into(),
+            backup::Error::Place { ref name, .. } if name.starts_with(S3_SCHEME) => {
+                CliError::new(error.code(), error.to_string())
+                    .with_cause("The object store is not named in full, can't be reached, or refuses.")
+                    .with_remedy(
+                        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL; \
+                         then repeat the command",
+                    )
+            }
             error => CliError::new(error.code(), error.to_string()),
         }
     }

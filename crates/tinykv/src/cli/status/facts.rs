@@ -8,7 +8,10 @@ use client::{
 use runtime::{Clock as _, real::RealClock};
 use types::{Bytes, KeyRange, StoreId, TimeStamp};
 
-use super::super::CliError;
+use super::super::{
+    CliError, Global,
+    pd::{self, Method},
+};
 
 /// Regions of one question to the scheduler.
 const REGIONS_PAGE: usize = 1024;
@@ -35,6 +38,8 @@ pub(in super::super) struct Facts {
     pub(in super::super) stores: Vec<(StoreInfo, StoreStats)>,
     /// Stores that do not answer this machine, and why not.
     pub(in super::super) unreached: BTreeMap<StoreId, String>,
+    /// What keeps stores that were sent away from leaving, in the scheduler's words.
+    pub(in super::super) obstacles: Vec<String>,
     /// Ports on a network that take plain text.
     pub(in super::super) open: Vec<String>,
     /// All regions, in the order of their keys.
@@ -43,7 +48,7 @@ pub(in super::super) struct Facts {
 
 impl Facts {
     /// Asks the scheduler for everything, and every store whether it is there.
-    pub(in super::super) async fn ask(client: &Client) -> Result<Facts, CliError> {
+    pub(in super::super) async fn ask(global: &Global, client: &Client) -> Result<Facts, CliError> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
         let away = client.unreached_members(&members).await;
@@ -55,8 +60,11 @@ impl Facts {
         let mut unreached = client.unreached(&infos).await;
         unreached.extend(replaced(&infos));
         let open = client.open_doors(&members, &infos).await;
-        let mut stores = Vec::new();
+        let (mut stores, mut obstacles) = (Vec::new(), Vec::new());
         for store in infos {
+            if store.state == StoreState::Offline {
+                obstacles.extend(obstacle(global, store.id).await);
+            }
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
         }
@@ -71,6 +79,7 @@ impl Facts {
             levels: client.feature_levels().await.ok(),
             stores,
             unreached,
+            obstacles,
             open,
             regions: all_regions(client).await?,
         })
@@ -99,6 +108,14 @@ impl Facts {
         let mut present = self.heard();
         present.retain(|store| !self.unreached.contains_key(store));
         present
+    }
+}
+
+/// What keeps a store from leaving.
+async fn obstacle(global: &Global, store: StoreId) -> Option<String> {
+    match pd::ask(global, Method::Get, &format!("store/{store}")).await {
+        Ok(shown) => shown["status"]["removal_obstacle"].as_str().map(str::to_owned),
+        Err(error) => Some(format!("whether store {store} can leave is not known: {error}")),
     }
 }
 

@@ -44,7 +44,7 @@ impl Status {
             .iter()
             .filter_map(|(info, stats)| store_problem(facts, info, stats))
             .collect();
-        problems.extend(facts.stores.iter().filter_map(|(info, _)| stuck(facts, info, &held)));
+        problems.extend_from_slice(&facts.obstacles);
         problems.extend(facts.members.iter().filter_map(|member| {
             let why = facts.away.get(&member.id)?;
             Some(format!("scheduler {} does not answer: {why}", member.id))
@@ -183,22 +183,6 @@ fn store_problem(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> Option
         _ => return None,
     };
     Some(format!("store {}: {what}", store.id))
-}
-
-/// Why a store that was sent away will never be gone, if it won't.
-fn stuck(facts: &Facts, store: &StoreInfo, held: &Held) -> Option<String> {
-    let regions = held.get(&store.id).map_or(0, |(regions, _)| *regions);
-    let others = facts.stores.iter().filter(|(other, _)| {
-        other.id != store.id && other.state == StoreState::Up && !facts.is_silent(other)
-    });
-    let others = others.count();
-    (store.state == StoreState::Offline && regions > 0 && others < facts.replicas).then(|| {
-        format!(
-            "store {} can't leave: its regions ({regions}) need {} replicas each, and other stores in service are \
-             {others}; start another one, or lower max-replicas",
-            store.id, facts.replicas,
-        )
-    })
 }
 
 /// How far the stores are that are on their way out.
