@@ -9,7 +9,7 @@ use scheduler::{
     Answer, LogPosition, Now, RegionInfo, Scheduler, SchedulerHandle, StoreFilter, StoreInfo,
     StoreState,
 };
-use types::{KeyRange, Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
+use types::{KeyRange, Peer, PeerRole, StoreId, limits::REGION_WEIGHT_MIN};
 
 use crate::{
     metrics::gauges,
@@ -37,10 +37,22 @@ struct Regions {
     down: u64,
     pending: u64,
     learning: u64,
+    /// They have a peer on a store that was sent away.
+    leaving: u64,
+    empty: u64,
     /// Nobody leads them who is there.
     leaderless: u64,
     /// Half of their voters or more are not there.
     without_majority: u64,
+}
+
+/// What regions are judged by.
+#[derive(Debug)]
+struct Stores {
+    /// How many should have each region.
+    replicas: usize,
+    present: BTreeSet<StoreId>,
+    leaving: BTreeSet<StoreId>,
 }
 
 impl ClusterMetrics {
@@ -56,13 +68,13 @@ impl ClusterMetrics {
         asked.now_or_never()?.ok()
     }
 
-    fn regions(&self, replicas: usize, present: &BTreeSet<StoreId>) -> Regions {
+    fn regions(&self, stores: &Stores) -> Regions {
         let mut regions = Regions::default();
         let mut rest = KeyRange::all();
         loop {
             let part = self.ask(|scheduler, _| Ok(scheduler.scan_regions(&rest, PART)?.value));
             let Some(part) = part else { return regions };
-            part.iter().for_each(|info| regions.count(info, replicas, present));
+            part.iter().for_each(|info| regions.count(info, stores));
             match part.last().map(|last| last.region.range.end.clone()) {
                 Some(end) if !end.is_empty() => rest.start = end,
                 _ => return regions,
@@ -72,7 +84,8 @@ impl ClusterMetrics {
 }
 
 impl Regions {
-    fn count(&mut self, info: &RegionInfo, replicas: usize, present: &BTreeSet<StoreId>) {
+    fn count(&mut self, info: &RegionInfo, stores: &Stores) {
+        let &Stores { replicas, ref present, ref leaving } = stores;
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
         let (mut voters, mut living) = (0, 0);
         for peer in info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner) {
@@ -88,6 +101,11 @@ impl Regions {
             (&mut self.down, !info.down_peers.is_empty()),
             (&mut self.pending, !info.pending_peers.is_empty()),
             (&mut self.learning, voters < info.region.peers.len()),
+            (
+                &mut self.leaving,
+                info.region.peers.iter().any(|peer| leaving.contains(&peer.store_id)),
+            ),
+            (&mut self.empty, info.approximate_size <= REGION_WEIGHT_MIN),
             (&mut self.leaderless, !is_led),
             (&mut self.without_majority, 2 * living <= voters),
         ] {
@@ -112,24 +130,20 @@ impl Collector for ClusterMetrics {
             info.store.state != StoreState::Tombstone && *presence == Presence::There
         };
         let present = seen.iter().filter(is_there).map(|(info, _)| info.store.id).collect();
-        let regions = self.regions(usize::try_from(replicas).unwrap_or(usize::MAX), &present);
+        let in_state = |state| stores.iter().filter(move |info| info.store.state == state);
+        let leaving = in_state(StoreState::Offline).map(|info| info.store.id).collect();
+        let replicas = usize::try_from(replicas).unwrap_or(usize::MAX);
+        let regions = self.regions(&Stores { replicas, present, leaving });
 
         let up = |wanted: Presence| {
             seen.iter().filter(|(info, presence)| in_service(info) && *presence == wanted).count()
                 as f64
         };
-        let in_state =
-            |state| stores.iter().filter(|info| info.store.state == state).count() as f64;
-        let space = |of: fn(&scheduler::StoreStats) -> u64| {
-            stores.iter().filter_map(|info| info.stats.as_ref()).map(of).sum::<u64>() as f64
-        };
-        let low = |info: &&StoreInfo| {
-            let stats = info.stats.as_ref();
-            stats.is_some_and(|stats| {
-                let free = stats.available as f64 / stats.capacity.max(1) as f64;
-                DISK_RESERVE_BYTES <= stats.capacity && free < 1.0 - config.low_space_ratio
-            })
-        };
+        let living = stores.iter().filter(|info| info.store.state != StoreState::Tombstone);
+        let disks = living.clone().filter_map(|info| info.stats.as_ref());
+        let space =
+            |of: fn(&scheduler::StoreStats) -> u64| disks.clone().map(of).sum::<u64>() as f64;
+        let low = disks.clone().filter(|stats| config.is_low_on_space(stats)).count();
         let kind = |name: &str| vec![("type", name.to_owned())];
         gauges(
             &mut encoder,
@@ -139,9 +153,9 @@ impl Collector for ClusterMetrics {
                 (kind("store_up_count"), up(Presence::There)),
                 (kind("store_disconnected_count"), up(Presence::Silent)),
                 (kind("store_down_count"), up(Presence::Down)),
-                (kind("store_offline_count"), in_state(StoreState::Offline)),
-                (kind("store_tombstone_count"), in_state(StoreState::Tombstone)),
-                (kind("store_low_space_count"), stores.iter().filter(low).count() as f64),
+                (kind("store_offline_count"), in_state(StoreState::Offline).count() as f64),
+                (kind("store_tombstone_count"), in_state(StoreState::Tombstone).count() as f64),
+                (kind("store_low_space_count"), low as f64),
                 (kind("region_count"), regions.all as f64),
                 (kind("leader_count"), regions.led as f64),
                 (kind("storage_capacity"), space(|stats| stats.capacity)),
@@ -158,6 +172,8 @@ impl Collector for ClusterMetrics {
                 (kind("down-peer-region-count"), regions.down as f64),
                 (kind("pending-peer-region-count"), regions.pending as f64),
                 (kind("learner-peer-region-count"), regions.learning as f64),
+                (kind("offline-peer-region-count"), regions.leaving as f64),
+                (kind("empty-region-count"), regions.empty as f64),
             ],
         )?;
         gauges(
@@ -172,7 +188,6 @@ impl Collector for ClusterMetrics {
         let of_store = |info: &StoreInfo| {
             vec![("address", info.store.address.clone()), ("store", info.store.id.to_string())]
         };
-        let living = stores.iter().filter(|info| info.store.state != StoreState::Tombstone);
         let status = living.clone().flat_map(|info| {
             let stats = info.stats.clone().unwrap_or_default();
             let value = move |(name, value): (&str, u64)| {
@@ -183,6 +198,8 @@ impl Collector for ClusterMetrics {
             let values = [
                 ("region_count", info.regions.regions),
                 ("leader_count", info.regions.leaders),
+                ("region_size", info.regions.region_bytes >> 20),
+                ("leader_size", info.regions.leader_bytes >> 20),
                 ("store_capacity", stats.capacity),
                 ("store_available", stats.available),
                 ("store_used", stats.used),
@@ -220,7 +237,11 @@ mod tests {
             info.down_peers = down.iter().map(|id| (peer(id), 9)).collect();
             info
         };
-        let present = [1, 2, 3].map(StoreId).into();
+        let stores = Stores {
+            replicas: 3,
+            present: [1, 2, 3].map(StoreId).into(),
+            leaving: [StoreId(5)].into(),
+        };
         let mut regions = Regions::default();
         for info in [
             region(&[1, 2, 3], Some(1), &[]),
@@ -229,13 +250,15 @@ mod tests {
             region(&[1, 4, 5], Some(4), &[]),
             region(&[1, 2, 3], None, &[]),
         ] {
-            regions.count(&info, 3, &present);
+            regions.count(&info, &stores);
         }
         let expected = Regions {
             all: 5,
             led: 4,
             missing: 1,
             down: 1,
+            leaving: 1,
+            empty: 5,
             leaderless: 2,
             without_majority: 1,
             ..Regions::default()

@@ -94,7 +94,7 @@ pub(crate) enum Scale {
     Micros,
 }
 
-/// Histograms of one name, each with its labels. Buckets that nobody is in at the top are left out.
+/// Histograms of one name, each with its labels. All have all buckets, or `sum by (le)` over them would be wrong.
 pub(crate) fn histograms<'a, const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -108,9 +108,7 @@ pub(crate) fn histograms<'a, const N: usize>(
     };
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     for (labels, histogram) in histograms {
-        let used =
-            histogram.buckets.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
-        let mut buckets: Vec<(f64, u64)> = (0..used)
+        let mut buckets: Vec<(f64, u64)> = (0..N)
             .filter_map(|index| {
                 // Buckets count whole numbers below their bound: none lies between it and the one before.
                 let bound = Histogram::<N>::bound(index)?;

@@ -32,12 +32,38 @@ impl Collector for StoreHealth {
             "Regions with a replica here, and those that are led here",
             [(kind("region"), views.len() as f64), (kind("leader"), leaders as f64)],
         )?;
-        let used = self.engine.statistics().disk_bytes as f64;
+        let leaderless = views.iter().filter(|view| view.leader.is_none()).count();
+        gauges(
+            &mut encoder,
+            "tikv_raftstore_leader_missing",
+            "Replicas here that know no leader",
+            [(Vec::new(), leaderless as f64)],
+        )?;
+        let of_engine = |name: &str| vec![("db", "kv".to_owned()), ("type", name.to_owned())];
+        let engine::Statistics { disk_bytes, stalls, .. } = self.engine.statistics();
+        let average = stalls.total.as_micros() as f64 / stalls.count.max(1) as f64;
+        gauges(
+            &mut encoder,
+            "tikv_engine_write_stall",
+            "Microseconds that a write waited when the engine was behind, since the start",
+            [
+                (of_engine("write_stall_average"), average),
+                (of_engine("write_stall_max"), stalls.longest.as_micros() as f64),
+            ],
+        )?;
+        // A counter would get the suffix `_total`, which TiKV's name does not have.
+        gauges(
+            &mut encoder,
+            "tikv_engine_stall_micro_seconds",
+            "The sum of these waits",
+            [(vec![("db", "kv".to_owned())], stalls.total.as_micros() as f64)],
+        )?;
+        let used = disk_bytes as f64;
         gauges(
             &mut encoder,
             "tikv_engine_size_bytes",
             "Bytes in the engine's files, of all column families",
-            [(vec![("db", "kv".to_owned()), ("type", "all".to_owned())], used)],
+            [(of_engine("all"), used)],
         )?;
         let space = |dir: &PathBuf| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_ref().map_or((0, 0), space);

@@ -164,8 +164,24 @@ impl Collector for RpcTimes {
             "Time from a request to its answer in the store, by method",
             Scale::Micros,
             seen.iter().map(|(method, times)| (vec![("method", method.as_str())], times)),
+        )?;
+        let seen: Vec<_> = seen.iter().map(|(method, times)| (snake_case(method), times)).collect();
+        metrics::histograms(
+            &mut encoder,
+            "tikv_grpc_msg_duration_seconds",
+            "The same under TiKV's names",
+            Scale::Micros,
+            seen.iter().map(|(method, times)| (vec![("type", method.as_str())], *times)),
         )
     }
+}
+
+/// `KvGet` as `kv_get`.
+fn snake_case(name: &str) -> String {
+    let letters = name.chars().flat_map(|letter| {
+        letter.is_ascii_uppercase().then_some('_').into_iter().chain([letter.to_ascii_lowercase()])
+    });
+    letters.skip(1).collect()
 }
 
 impl fmt::Debug for RpcTimes {
@@ -192,15 +208,14 @@ mod tests {
         times.record(Method::RawPut, began, 1);
 
         let text = Metrics::new(vec![Box::new(times)]).encode();
-        let lines: Vec<&str> = text
-            .lines()
-            .filter(|line| line.contains("rpc_seconds") && !line.contains('#'))
-            .collect();
+        let lines: Vec<&str> = text.lines().filter(|line| !line.contains('#')).collect();
         for line in [
             "tinykv_rpc_seconds_count{method=\"RawGet\"} 16",
             "tinykv_rpc_seconds_bucket{le=\"0.000002\",method=\"RawGet\"} 0",
             "tinykv_rpc_seconds_bucket{le=\"0.000004\",method=\"RawGet\"} 16",
             "tinykv_rpc_seconds_bucket{le=\"+Inf\",method=\"RawPut\"} 1",
+            "tinykv_rpc_seconds_bucket{le=\"2.097152\",method=\"RawGet\"} 16",
+            "tikv_grpc_msg_duration_seconds_count{type=\"raw_get\"} 16",
             "tinykv_rpc_seconds_sum{method=\"RawPut\"} 2.000003",
         ] {
             assert!(lines.contains(&line), "{line} is not in\n{}", lines.join("\n"));

@@ -333,6 +333,9 @@ async fn every_metric_that_wakes_somebody_is_there() {
         "tinykv_scheduler_regions_unavailable{missing=\"leader\"} 0",
         "tikv_raftstore_region_count{type=\"leader\"} 1",
         "tikv_engine_size_bytes{db=\"kv\",type=\"all\"} ",
+        "tikv_engine_write_stall{db=\"kv\",type=\"write_stall_max\"} 0",
+        "tikv_raftstore_leader_missing{} 0",
+        "pd_regions_status{type=\"offline-peer-region-count\"} 0",
         "process_start_time_seconds ",
     ] {
         assert!(metrics.lines().any(|found| found.starts_with(line)), "{line}\n{metrics}");
