@@ -45,21 +45,55 @@ pub(crate) async fn while_disturbed<T>(
     load: &LoadArgs,
     event: impl Future<Output = Result<T, Error>>,
 ) -> Result<(Disturbance, T), Error> {
-    let rate = match load.rate {
-        Some(rate) => rate,
-        None => capacity(target, workload, load).await? / 2.0,
-    };
-    let load = LoadArgs { rate: Some(rate), ..load.clone() };
-    let window = async |what: &str| {
-        let progress = Progress::new(what);
-        let generator = generator(workload, &load, target);
-        finished(measure(target, generator, &load.plan(load.warmup), &progress).await?)
-    };
-    let quiet = window("quiet").await?;
-    let (disturbed, result) = tokio::join!(window("disturbed"), event);
-    let (disturbed, result) = (disturbed?, result?);
-    let setting = Setting::new(workload, target.name(), target.batch(), &load);
-    Ok((Disturbance::new(setting, rate, quiet, disturbed), result))
+    Baseline::measure(target, workload, load).await?.beside(event).await
+}
+
+/// The quiet window alone, for callers that have several events: the target may be busy with one long after its end.
+pub(crate) struct Baseline<'a> {
+    target: &'a dyn Target,
+    workload: Workload,
+    load: LoadArgs,
+    rate: f64,
+    quiet: Figures,
+}
+
+impl<'a> Baseline<'a> {
+    /// Measures the quiet window.
+    pub(crate) async fn measure(
+        target: &'a dyn Target,
+        workload: Workload,
+        load: &LoadArgs,
+    ) -> Result<Baseline<'a>, Error> {
+        let rate = match load.rate {
+            Some(rate) => rate,
+            None => capacity(target, workload, load).await? / 2.0,
+        };
+        let load = LoadArgs { rate: Some(rate), ..load.clone() };
+        let quiet = window(target, workload, &load, "quiet").await?;
+        Ok(Baseline { target, workload, load, rate, quiet })
+    }
+
+    /// Measures the same load while `event` goes on.
+    pub(crate) async fn beside<T>(
+        self,
+        event: impl Future<Output = Result<T, Error>>,
+    ) -> Result<(Disturbance, T), Error> {
+        let Baseline { target, workload, load, rate, quiet } = self;
+        let (disturbed, result) = tokio::join!(window(target, workload, &load, "disturbed"), event);
+        let (disturbed, result) = (disturbed?, result?);
+        let setting = Setting::new(workload, target.name(), target.batch(), &load);
+        Ok((Disturbance::new(setting, rate, quiet, disturbed), result))
+    }
+}
+
+async fn window(
+    target: &dyn Target,
+    workload: Workload,
+    load: &LoadArgs,
+    name: &str,
+) -> Result<Figures, Error> {
+    let generator = generator(workload, load, target);
+    finished(measure(target, generator, &load.plan(load.warmup), &Progress::new(name)).await?)
 }
 
 /// Requests per second that the target can do for the clients of `load`.

@@ -28,7 +28,7 @@ use types::ApiMode;
 use crate::{
     args::{LoadArgs, parse_count},
     clock,
-    disturbance::{Disturbance, open_loaded, while_disturbed},
+    disturbance::{Baseline, Disturbance, open_loaded},
     error::Error,
     interrupt::unless_signalled,
     process,
@@ -135,6 +135,10 @@ pub(crate) async fn measure_neighbors(
         some => some.to_vec(),
     };
 
+    // These come first: the store merges what neighbors wrote for long after they have stopped.
+    let gets = Baseline::measure(&target, Workload::RawGet, &load).await?;
+    let puts = Baseline::measure(&target, Workload::RawPut, &load).await?;
+
     let alone = Neighbor::connect(endpoints, 1).await?.remove(0);
     let failed = |error: OpError| Error::Load(error.to_string());
     unless_signalled(async { alone.stock().await.map_err(failed) }).await?;
@@ -143,8 +147,8 @@ pub(crate) async fn measure_neighbors(
 
     let length = load.warmup + load.seconds;
     let crowd = async || crowd(endpoints, args.neighbors, &kinds, length).await;
-    let (gets, mut tallies) = while_disturbed(&target, Workload::RawGet, &load, crowd()).await?;
-    let (puts, others) = while_disturbed(&target, Workload::RawPut, &load, crowd()).await?;
+    let (gets, mut tallies) = gets.beside(crowd()).await?;
+    let (puts, others) = puts.beside(crowd()).await?;
     for (kind, tally) in others {
         tallies.entry(kind).or_default().add(tally);
     }
