@@ -68,11 +68,13 @@ pub(crate) fn limited(limit: Duration, program: impl AsRef<Path>) -> Command {
 pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
     let mut command = limited(limit, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
-    // What cargo tells this process about itself is not meant for its children.
-    for variable in
-        ["CARGO_MANIFEST_DIR", "CARGO_MANIFEST_PATH", "CARGO_PKG_NAME", "CARGO_PKG_VERSION"]
-    {
-        command.env_remove(variable);
+    // What cargo tells this process about itself is not meant for its children. The build script of ring watches these variables:
+    // with one of them set, everything above ring would be compiled again.
+    for (variable, _) in std::env::vars_os() {
+        let name = variable.to_string_lossy();
+        if name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_") {
+            command.env_remove(&variable);
+        }
     }
     command
 }
