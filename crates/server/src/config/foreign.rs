@@ -59,7 +59,7 @@ const DEFAULT_IF_EMPTY: &[&str] = &[
     "schedule.low-space-ratio",
 ];
 
-/// Timers that TiKV turns off by an interval of 0, and that a store here can't do without.
+/// Timers that a store can't do without. Files of TiKV may have an interval of 0 for them.
 const ALWAYS_ON: &[&str] = &[
     "raftstore.pd-heartbeat-tick-interval",
     "raftstore.pd-store-heartbeat-tick-interval",

@@ -51,7 +51,7 @@ struct Cli {
 /// Options that every subcommand takes.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
-    /// Scheduler addresses or URLs, separated by commas or blanks [default: 127.0.0.1:2379].
+    /// Scheduler addresses or URLs, separated by commas or blanks [default: scheduler.endpoints, else 127.0.0.1:2379].
     #[arg(
         short = 'e',
         long = "endpoints",
