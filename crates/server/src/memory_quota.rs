@@ -26,7 +26,7 @@ pub(crate) use requests::entering;
 /// Answers of fewer bytes are not counted.
 const SMALL: usize = 16 << 10;
 
-/// How often somebody who waits for room looks who has it and does nothing with it.
+/// How often a request that waits for room looks for stuck connections that hold it.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The bound. Clones share it.
@@ -36,7 +36,7 @@ pub(crate) struct MemoryQuota(Arc<Mutex<Shared>>);
 #[derive(Debug)]
 struct Shared {
     budget: Budget,
-    /// Who is told when his turn has come.
+    /// The requests that wait for room, by their place in the queue.
     waiting: BTreeMap<u64, oneshot::Sender<Held>>,
     /// Those on which an answer has left that was counted.
     connections: Vec<Weak<Connection>>,
@@ -110,7 +110,7 @@ impl MemoryQuota {
             shared.waiting.insert(id, tell);
             (turn, Place { quota: self, id: Some(id) })
         };
-        // Who grants sends, and whoever is gone by then leaves what was sent to be dropped.
+        // Room that is granted to a cancelled request is dropped with the channel, which gives it back.
         let mut held = loop {
             match timeout(LOOK, &mut turn).await {
                 Ok(held) => break held.unwrap_or_else(|_| self.begin()),
@@ -171,7 +171,7 @@ impl MemoryQuota {
 /// A place in the queue.
 struct Place<'a> {
     quota: &'a MemoryQuota,
-    /// `None`: his turn has come.
+    /// `None`: the room has been granted.
     id: Option<u64>,
 }
 

@@ -8,7 +8,7 @@ use std::pin::pin;
 use proto::{Entering, Need, Room};
 use tokio::time::timeout;
 
-use super::{LOOK, MemoryQuota};
+use super::{Held, LOOK, MemoryQuota};
 
 /// What a key of a request takes beside its bytes: decoded, in stored form, and as a change.
 const FIELD_BYTES: usize = 256;
@@ -26,16 +26,39 @@ pub(crate) fn entering(bytes_max: usize, answers: MemoryQuota) -> Entering {
         let quota = if bytes <= bytes_max / 4 { together } else { alone }.clone();
         let answers = answers.clone();
         async move {
-            let mut reserving = pin!(quota.reserve(bytes));
-            let room = loop {
-                match timeout(LOOK, &mut reserving).await {
-                    Ok(room) => break room,
-                    Err(_) => answers.end_stuck_connections(),
-                }
-            };
+            let room = reserve(&quota, bytes, &answers).await;
             // To read it, and to do what it says, takes long.
             runtime::aside::turn().await;
             Box::new(room) as Room
         }
     })
+}
+
+/// Waits for `bytes` of `quota`, and meanwhile ends the connections whose `answers` do not leave.
+async fn reserve(quota: &MemoryQuota, bytes: usize, answers: &MemoryQuota) -> Held {
+    let mut reserving = pin!(quota.reserve(bytes));
+    loop {
+        match timeout(LOOK, &mut reserving).await {
+            Ok(room) => return room,
+            Err(_) => answers.end_stuck_connections(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::Connection, *};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_request_ends_a_connection_that_takes_no_answers() {
+        const ALL: usize = 1 << 20;
+        let (requests, answers) = (MemoryQuota::new(ALL), MemoryQuota::new(ALL));
+        let room = reserve(&requests, ALL, &answers).await;
+        let stuck = Connection::new().serve(async {
+            let _held = (room, answers.count(vec![0; ALL / 2].into()));
+            tokio::time::sleep(60 * LOOK).await;
+        });
+        let (served, room) = tokio::join!(stuck, reserve(&requests, ALL, &answers));
+        assert_eq!((served, room.bytes(), answers.held()), (None, ALL, 0));
+    }
 }
