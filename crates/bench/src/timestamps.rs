@@ -105,8 +105,8 @@ async fn step(
 ) -> Result<Step, Error> {
     let mut connected = Vec::new();
     for _ in 0..streams {
-        let options = client::Options { security: args.security.clone(), ..Default::default() };
-        let client = Client::connect(endpoints, options).await?;
+        let options = client::Options::default();
+        let client = Client::with_security(endpoints, options, args.security.clone()).await?;
         // Opens the stream.
         client.timestamp().await?;
         connected.push(client);
@@ -121,8 +121,8 @@ async fn step(
 
 /// Has messages under way all the time, each for one timestamp.
 async fn one_by_one(args: &TimestampsArgs, endpoints: &[String]) -> Result<Step, Error> {
-    let options = client::Options { security: args.security.clone(), ..Default::default() };
-    let client = Client::connect(endpoints, options).await?;
+    let options = client::Options::default();
+    let client = Client::with_security(endpoints, options, args.security.clone()).await?;
     let members = client.members().await?;
     let leader = members.iter().find(|member| member.is_leader);
     let url = leader.and_then(|leader| leader.client_urls.first());

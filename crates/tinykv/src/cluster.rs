@@ -122,8 +122,7 @@ impl Cluster {
     pub async fn client(&self) -> Result<Client> {
         let server = self.server.as_ref().expect("runs until shutdown takes it");
         let security = server.security().clone();
-        let options = client::Options { security, ..client::Options::default() };
-        Ok(Client::connect(self.endpoints(), options).await?)
+        Ok(Client::with_security(self.endpoints(), client::Options::default(), security).await?)
     }
 
     /// Resolves when a failure of the disk has stopped the cluster; what was acknowledged is safe.

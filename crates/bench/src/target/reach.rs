@@ -44,10 +44,9 @@ impl Reached {
             connections_per_store: load.connections(),
             batch: load.batch,
             api_mode,
-            security: load.security.clone(),
             ..client::Options::default()
         };
-        let client = Client::connect(endpoints, options).await?;
+        let client = Client::with_security(endpoints, options, load.security.clone()).await?;
         let state = client.cluster_state().await?;
         let state = ClusterState { api_mode: api_mode.unwrap_or(state.api_mode), ..state };
         Ok(Reached { client, state })

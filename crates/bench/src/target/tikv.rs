@@ -101,12 +101,8 @@ impl TikvTarget {
         dataset: Rc<Dataset>,
         reads: Option<SnapshotReads>,
     ) -> Result<TikvTarget, Error> {
-        let known = client::Options {
-            api_mode: Some(options.api),
-            security: options.security,
-            ..client::Options::default()
-        };
-        let client = Client::connect(&options.endpoints, known).await?;
+        let known = client::Options { api_mode: Some(options.api), ..client::Options::default() };
+        let client = Client::with_security(&options.endpoints, known, options.security).await?;
         // All of them: those that only follow have their part in a write too.
         let stores = client.stores().await?;
         let stores = stores.into_iter().map(|store| (store.address, store.status_address));

@@ -75,6 +75,7 @@ use scheduler::Scheduler;
 use tso::TimestampOracle;
 
 /// How a client behaves.
+// Programs may name every field, so a new one would break them.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How patient an operation is.
@@ -88,8 +89,6 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// The cluster's API mode. `None` asks the scheduler; one that cannot say (a PD) counts as v1.
     pub api_mode: Option<ApiMode>,
-    /// Plain text, or TLS with these certificates.
-    pub security: Security,
     /// Spreads the waits of retries. `None` draws it, so that no two clients wait alike.
     pub seed: Option<u64>,
 }
@@ -102,7 +101,6 @@ impl Default for Options {
             batch: None,
             connect_timeout: Duration::from_secs(3),
             api_mode: None,
-            security: Security::default(),
             seed: None,
         }
     }
@@ -149,7 +147,18 @@ impl Client {
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Client> {
-        let security = options.security;
+        Client::with_security(endpoints, options, Security::default()).await
+    }
+
+    /// Like [`connect`](Client::connect), but by TLS if `security` has certificates.
+    ///
+    /// # Errors
+    /// Those of [`connect`](Client::connect); a refused certificate is among the reasons.
+    pub async fn with_security<E: AsRef<str>>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        security: Security,
+    ) -> Result<Client> {
         let scheduler =
             Scheduler::with_security(endpoints, options.connect_timeout, security.clone())?;
         let scheduler = Arc::new(scheduler);

@@ -76,8 +76,8 @@ pub(crate) fn config() -> Config {
 async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Result<Client> {
     let security = files.map(|files| Security::open(files).unwrap()).unwrap_or_default();
     // A client that goes on with a connection that it has does not want others.
-    let options = Options { security, connections_per_store: 1, ..Options::default() };
-    Client::connect([server.ready().scheduler.unwrap().to_string()], options).await
+    let options = Options { connections_per_store: 1, ..Options::default() };
+    Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security).await
 }
 
 /// Waits until a region has so many replicas that vote: then their stores have spoken with each other in both directions.

@@ -237,8 +237,9 @@ async fn a_client_does_what_its_name_may_and_hears_what_it_may_not() {
     let client = async |name: &str, batch: Option<usize>| {
         let files = authority.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
-        let options = Options { security, batch, ..Options::default() };
-        Client::connect([server.ready().scheduler.unwrap().to_string()], options).await
+        let options = Options { batch, ..Options::default() };
+        Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security)
+            .await
     };
     let (writer, reader) =
         (client("write", None).await.unwrap(), client("read", None).await.unwrap());
@@ -287,9 +288,9 @@ async fn a_command_that_names_no_keys_touches_only_those_that_its_sender_may() {
         let files = authority.issue(name, Purpose::Client, today());
         Security::open(files).unwrap()
     };
-    let options = Options { security: security("write"), ..Options::default() };
     let scheduler = server.ready().scheduler.unwrap().to_string();
-    let client = Client::connect([scheduler], options).await.unwrap();
+    let client =
+        Client::with_security([scheduler], Options::default(), security("write")).await.unwrap();
     works(&client, "orders/1").await;
 
     let keys = [&b"x\0\0\0orders/t"[..], b"x\0\0\0other/t"];

@@ -394,10 +394,9 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
         },
         connections_per_store: 1,
         connect_timeout: defaults.connect_timeout.min(global.timeout),
-        security: config::security(global)?,
         ..defaults
     };
-    match Client::connect(&global.endpoints(), options).await {
+    match Client::with_security(&global.endpoints(), options, config::security(global)?).await {
         Ok(client) => Ok(client),
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
             Err(CliError::from(error)

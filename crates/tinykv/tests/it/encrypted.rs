@@ -171,8 +171,9 @@ fn a_cluster_moves_from_plain_text_to_tls_node_by_node_and_no_request_fails() {
         // Nodes learn TLS while clients know none; then clients have it, and nodes forget plain text.
         let security = Security::open(files).unwrap();
         for (settings, security) in [(&both[..], Security::default()), (&encrypted[..], security)] {
-            let options = Options { security, ..Options::default() };
-            let client = Client::connect(&site.schedulers, options).await.unwrap();
+            let client = Client::with_security(&site.schedulers, Options::default(), security)
+                .await
+                .unwrap();
             until_replicated(&client).await;
             let (progress, mut counted) = watch::channel(0);
             let load = tokio::spawn(count(client.raw(), client.txn(), progress));

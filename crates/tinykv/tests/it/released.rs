@@ -52,6 +52,7 @@ async fn a_program_that_tests_with_a_cluster() -> tinykv::Result<()> {
         .await?;
     assert_eq!((cluster.endpoints().len(), cluster.stores().len()), (1, 1));
     assert_eq!(cluster.status_addresses().len(), 1);
+    // Every field is named: a new one would break such a program.
     let options = Options {
         call: CallOptions::default(),
         connections_per_store: 1,
@@ -59,7 +60,6 @@ async fn a_program_that_tests_with_a_cluster() -> tinykv::Result<()> {
         connect_timeout: Duration::from_secs(5),
         api_mode: None,
         seed: Some(1),
-        ..Options::default()
     };
     let client = Client::connect(cluster.endpoints(), options).await?;
     let raw = client
