@@ -29,7 +29,8 @@ pub(crate) struct PackageArgs {
     /// Folder with a release binary `tinykv` [default: one is built].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Build it for the C library of every distribution since 2014, with cargo-zigbuild (`pip install cargo-zigbuild ziglang`).
+    /// Build it for publishing: with link-time optimisation, and for the C library of every distribution since 2014. Needs
+    /// cargo-zigbuild (`pip install cargo-zigbuild ziglang`).
     #[arg(long, conflicts_with = "binaries")]
     portable: bool,
     /// Where the packages go [default: `packages` in cargo's target folder].
@@ -62,10 +63,10 @@ pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
 fn portable(root: &Path) -> anyhow::Result<PathBuf> {
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let mut command = cargo(root, BUILD_LIMIT);
-    command.args(["zigbuild", "--release", "-p", "tinykv", "--bin", "tinykv", "--target"]);
+    command.args(["zigbuild", "--profile=dist", "-p", "tinykv", "--bin", "tinykv", "--target"]);
     stream(command.arg(format!("{target}.{OLDEST_GLIBC}")))
         .context("this needs cargo-zigbuild and zig: pip install cargo-zigbuild ziglang")?;
-    Ok(target_dir(root)?.join(target).join("release/tinykv"))
+    Ok(target_dir(root)?.join(target).join("dist/tinykv"))
 }
 
 /// The packages of one binary.
