@@ -122,11 +122,14 @@ impl Run<'_> {
             let hash = self.hash(proof)?.unwrap_or_default();
             let memory = self.stamps.of(proof.name, hash)?;
             let left = limit.saturating_sub(now() - self.begin);
+            // The proof itself must still fit after RocksDB's build. Even a cached build needs a moment.
+            let spare = left.saturating_sub(Duration::from_mins(proof.minutes));
+            let spare = spare.max(Duration::from_mins(1));
             match choice::runs(memory, proof.minutes, left.as_secs() / 60, turn_taken) {
                 // An error of its build is the step's to report.
                 Ok(())
                     if proof.needs_rocksdb()
-                        && matches!(programs::compile_rocksdb(self.root, left), Ok(false)) =>
+                        && matches!(programs::compile_rocksdb(self.root, spare), Ok(false)) =>
                 {
                     let why = "RocksDB is not compiled yet, the next run goes on with it";
                     self.summary.push(format!("SKIPPED  {:18} {why}", proof.name));
