@@ -50,8 +50,6 @@ pub struct StoreInfo {
     pub status_address: String,
     /// The version of TiKV whose interfaces it has.
     pub version: String,
-    /// Its program and that one's version or commit, as it says itself; may be empty.
-    pub program: String,
     /// What an operator has decided.
     pub state: StoreState,
     /// When the scheduler last heard of it, by the scheduler's clock, in milliseconds since 1970; 0 is never.
@@ -186,10 +184,22 @@ impl Client {
     /// # Errors
     /// The scheduler is unreachable or has no store yet.
     pub async fn stores(&self) -> Result<Vec<StoreInfo>> {
+        Ok(self.all_stores().await?.into_iter().map(store).collect())
+    }
+
+    /// The program of each store with its version or commit, as the store reports them; may be empty.
+    ///
+    /// # Errors
+    /// The scheduler is unreachable or has no store yet.
+    pub async fn store_programs(&self) -> Result<BTreeMap<StoreId, String>> {
+        let stores = self.all_stores().await?;
+        Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
+    }
+
+    async fn all_stores(&self) -> Result<Vec<metapb::Store>> {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
-        let answer = self.inner.scheduler.get_all_stores(request).await?;
-        let mut stores: Vec<StoreInfo> = answer.stores.into_iter().map(store).collect();
-        stores.retain(|store| store.state != StoreState::Tombstone);
+        let mut stores = self.inner.scheduler.get_all_stores(request).await?.stores;
+        stores.retain(|store| store.state() != metapb::StoreState::Tombstone);
         stores.sort_by_key(|store| store.id);
         Ok(stores)
     }
@@ -362,7 +372,6 @@ fn store(store: metapb::Store) -> StoreInfo {
         address: store.address,
         status_address: store.status_address,
         version: store.version,
-        program: store.git_hash,
         last_heartbeat_ms: u64::try_from(store.last_heartbeat).unwrap_or(0) / NANOS_PER_MILLI,
         labels: store.labels.into_iter().map(|label| (label.key, label.value)).collect(),
     }

@@ -252,7 +252,6 @@ mod tests {
             address: format!("10.0.0.{id}:20160"),
             status_address: String::new(),
             version: "8.5.0".to_owned(),
-            program: "tinykv-0.1.0".to_owned(),
             state: StoreState::Up,
             last_heartbeat_ms: NOW - silent_for_secs * 1000,
             labels: BTreeMap::new(),
@@ -304,6 +303,7 @@ mod tests {
             now_ms: NOW,
             replicas: 3,
             levels: None,
+            programs: stores.iter().map(|(store, _)| (store.id, "tinykv-0.1.0".into())).collect(),
             stores,
             unreached: BTreeMap::new(),
             obstacles: Vec::new(),
@@ -446,11 +446,12 @@ mod tests {
     #[test]
     fn versions_that_differ_and_full_disks_and_unknown_keys_are_named() {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
-        stores[1].0.program = "tinykv-0.2.0".to_owned();
         stores[2].1.available = 1 << 20;
         let mut half = region(1, Some(3), &[]);
         half.region.range = KeyRange::new("b", "d");
-        let status = status(stores, &[half]);
+        let mut facts = facts(stores, &[half]);
+        facts.programs.insert(StoreId(2), "tinykv-0.2.0".to_owned());
+        let status = Status::new(&facts);
         assert_eq!(
             status.notes,
             ["mixed versions: tinykv-0.1.0 on stores 1, 3; tinykv-0.2.0 on store 2"]

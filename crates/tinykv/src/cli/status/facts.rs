@@ -36,6 +36,8 @@ pub(in super::super) struct Facts {
     /// `None` if the scheduler is older than levels.
     pub(in super::super) levels: Option<FeatureLevels>,
     pub(in super::super) stores: Vec<(StoreInfo, StoreStats)>,
+    /// The program that each store runs.
+    pub(in super::super) programs: BTreeMap<StoreId, String>,
     /// Stores that do not answer this machine, and why not.
     pub(in super::super) unreached: BTreeMap<StoreId, String>,
     /// What keeps stores that were sent away from leaving, in the scheduler's words.
@@ -78,6 +80,7 @@ impl Facts {
             replicas,
             levels: client.feature_levels().await.ok(),
             stores,
+            programs: client.store_programs().await?,
             unreached,
             obstacles,
             open,

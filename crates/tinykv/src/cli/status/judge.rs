@@ -137,7 +137,7 @@ fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, held: &Held) -> St
         address: info.address.clone(),
         state: store_state(facts, info, stats),
         version: info.version.clone(),
-        program: info.program.clone(),
+        program: facts.programs.get(&info.id).cloned().unwrap_or_default(),
         regions,
         leaders,
         capacity: stats.capacity,
@@ -216,7 +216,8 @@ fn open_doors(open: &[String]) -> Option<String> {
 fn versions(facts: &Facts) -> Vec<String> {
     let mut programs = BTreeMap::<&str, Vec<String>>::new();
     for (store, _) in facts.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
-        let version = if store.program.is_empty() { &store.version } else { &store.program };
+        let program = facts.programs.get(&store.id).filter(|program| !program.is_empty());
+        let version = program.unwrap_or(&store.version);
         programs.entry(version).or_default().push(store.id.to_string());
     }
     let mut notes = Vec::new();
