@@ -94,6 +94,13 @@ const LOOK_BYTES: u64 = 8 << 20;
 /// How often a writer looks whether the background threads have caught up: fjall tells nobody.
 const POLL: Duration = Duration::from_millis(1);
 
+/// After so many polls in a row without a merge, a writer concludes that none is about to start.
+const IDLE_POLLS: u32 = 200;
+
+/// Workers beyond those that may merge at once. fjall's first worker only flushes: it puts requests to merge back into the
+/// queue, and spins on them for as long as all other workers are busy. Spare workers take the requests, and sleep (`merges.rs`).
+const SPARE_WORKERS: usize = 3;
+
 /// The engine.
 pub struct FjallEngine {
     core: Arc<Core>,
@@ -408,7 +415,8 @@ impl fmt::Debug for FjallSnapshot {
 impl Core {
     fn open(dir: &Path, options: &Options) -> Result<Core> {
         let failed = |error| translate("opening of the engine", dir, error);
-        let merges = Merges::new(dir);
+        let merges_max = options.worker_threads.max(1);
+        let merges = Merges::new(dir, merges_max);
         let kept = Arc::clone(&merges);
         let filters = move |keyspace: &str| -> Option<Arc<dyn Factory>> {
             let (merges, keyspace) = (Arc::clone(&kept), keyspace.to_owned());
@@ -416,9 +424,7 @@ impl Core {
         };
         let database = Database::builder(dir)
             .cache_size(options.cache_bytes)
-            // The first one merges nothing, since memtables must become tables while merges wait. It takes what there is to
-            // merge and puts it back, over and over, until another one is free: with a single other one it is always busy.
-            .worker_threads(1 + options.worker_threads.max(1))
+            .worker_threads(1 + merges_max + SPARE_WORKERS)
             .with_compaction_filter_factories(Arc::new(filters))
             .journal_compression(CompressionType::None)
             .open()
@@ -489,8 +495,12 @@ impl Core {
     /// Returns when fjall will take a write to a family without waiting for its threads.
     fn wait_for_background(&self, family: Family) -> Result<()> {
         let keyspace = self.keyspace(family);
+        let mut idle_polls = 0;
         self.wait_until(|| {
-            keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX && self.runs_are_few(family)
+            // Only a flush starts merges. If none runs, waiting would never end: the writer goes on to the next flush.
+            idle_polls = if self.database.active_compactions() == 0 { idle_polls + 1 } else { 0 };
+            keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX
+                && (self.runs_are_few(family) || IDLE_POLLS < idle_polls)
         })
     }
 
@@ -516,7 +526,7 @@ impl Core {
     }
 
     /// Waits for fjall's threads to bring about `done`; an error if they have died.
-    fn wait_until(&self, done: impl Fn() -> bool) -> Result<()> {
+    fn wait_until(&self, mut done: impl FnMut() -> bool) -> Result<()> {
         while !done() {
             self.check_background()?;
             #[expect(
@@ -573,125 +583,4 @@ fn translate(operation: &'static str, dir: &Path, error: ::fjall::Error) -> Erro
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::write_buffer::WriteBuffer;
-
-    #[test]
-    fn a_family_without_tables_does_not_hold_back_the_journals() {
-        let dir = tempfile::tempdir().unwrap();
-        let options = Options { memtable_bytes: 256 << 20, ..Options::default() };
-        let engine = FjallEngine::open(dir.path(), &options).unwrap();
-        let write = |change: &dyn Fn(&mut WriteBatch)| {
-            let mut batch = WriteBatch::new();
-            change(&mut batch);
-            engine.write(batch).unwrap();
-        };
-        write(&|batch| batch.put(Family::Lock, "k", "lock"));
-        write(&|batch| batch.delete(Family::Lock, "k"));
-        // More than fjall puts into one journal.
-        for number in 0..70_u8 {
-            write(&|batch| batch.put(Family::Default, vec![number], vec![number; 1 << 20]));
-        }
-        let core = &*engine.core;
-        // The first table has the next journal begun. That of the locks comes to nothing before the data are in tables.
-        core.keyspace(Family::Lock).rotate_memtable_and_wait().unwrap();
-        core.keyspace(Family::Lock).major_compact().unwrap();
-        assert_eq!(core.keyspace(Family::Lock).table_count(), 0);
-        core.keyspace(Family::Default).rotate_memtable_and_wait().unwrap();
-        core.keyspace(Family::Meta).rotate_memtable_and_wait().unwrap();
-        assert_eq!(core.database.journal_count(), 2, "nothing else frees it");
-
-        write(&|batch| batch.put(Family::Default, "one", "more"));
-        core.wait_until(|| core.database.journal_count() == 1).unwrap();
-    }
-
-    #[test]
-    fn after_one_compaction_no_cursor_passes_removed_keys() {
-        const KEYS: u32 = 10_000;
-        const BATCH: usize = 500;
-        let dir = tempfile::tempdir().unwrap();
-        let options = Options { write_buffer_bytes: 256 << 10, ..Options::default() };
-        let fjall = Arc::new(FjallEngine::open(dir.path(), &options).unwrap());
-        let engine = WriteBuffer::new(fjall.clone(), dir.path(), &options).unwrap();
-        let families = [Family::Default, Family::Lock, Family::Write];
-        let keys: Vec<u32> = (0..KEYS).collect();
-        let write = |change: &dyn Fn(&mut WriteBatch, Family, Vec<u8>)| {
-            for keys in keys.chunks(BATCH) {
-                let mut batch = WriteBatch::new();
-                for (key, family) in
-                    keys.iter().flat_map(|key| families.map(|family| (key, family)))
-                {
-                    change(&mut batch, family, key.to_be_bytes().to_vec());
-                }
-                engine.write(batch).unwrap();
-            }
-        };
-        write(&|batch, family, key| batch.put(family, key, "value"));
-        engine.flush().unwrap();
-        // Somebody reads until the end.
-        let before = engine.snapshot().unwrap();
-        write(&|batch, family, key| batch.delete(family, key));
-        drop(before);
-        engine.compact().unwrap();
-        for family in families {
-            let version = ::fjall::AbstractTree::current_version(&fjall.core.keyspace(family).tree);
-            let rows: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
-            // New tables may have a key of the engine's own.
-            assert!(rows < 10, "a cursor over {} passes {rows} rows", family.name());
-        }
-    }
-
-    #[test]
-    fn merges_wait_for_room_and_nobody_waits_for_them() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || FjallEngine::open(dir.path(), &Options::default()).unwrap();
-        let runs = |engine: &FjallEngine| {
-            ::fjall::AbstractTree::l0_run_count(&engine.core.keyspace(Family::Default).tree)
-        };
-        let engine = open();
-        engine.core.merges.leave(u64::MAX);
-        for number in 0..8_u8 {
-            let mut batch = WriteBatch::new();
-            batch.put(Family::Default, "k", vec![number; 1000]);
-            engine.write(batch).unwrap();
-            engine.flush().unwrap();
-        }
-        engine.core.wait_until(|| 0 < engine.core.database.active_compactions()).unwrap();
-        assert!(4 <= runs(&engine));
-        // Closing it does not wait either. The next start has room.
-        drop(engine);
-        let engine = open();
-        engine.core.wait_until(|| runs(&engine) < 4).unwrap();
-        let found = engine.snapshot().unwrap().get(Family::Default, b"k").unwrap().unwrap();
-        assert_eq!(found, vec![7; 1000]);
-    }
-
-    #[test]
-    fn large_values_are_merged_before_there_are_many_tables_of_them() {
-        const VALUE: usize = 1 << 20;
-        let dir = tempfile::tempdir().unwrap();
-        let options = Options { memtables_bytes: 3 << 20, ..Options::default() };
-        let engine = FjallEngine::open(dir.path(), &options).unwrap();
-        let runs = || {
-            let tree = &engine.core.keyspace(Family::Default).tree;
-            ::fjall::AbstractTree::l0_run_count(tree)
-        };
-        let write = |number: u8| {
-            let mut batch = WriteBatch::new();
-            batch.put(Family::Default, "k", vec![number; VALUE]);
-            engine.write(batch).unwrap();
-        };
-        let mut most = 0;
-        for number in 0..40 {
-            write(number);
-            most = most.max(runs());
-        }
-        assert!(most <= RUNS_MIN + SEALED_MEMTABLES_MAX + 1, "{most} runs");
-
-        // Merges that can't go on hold up nobody, as long as fjall itself does not.
-        engine.core.merges.leave(u64::MAX);
-        (0..24).for_each(write);
-        assert!(RUNS_MIN + SEALED_MEMTABLES_MAX + 1 < runs());
-    }
-}
+mod tests;

@@ -81,7 +81,7 @@ pub struct Options {
     /// Bytes of writes that wait in memory for each other before the engine takes them; 0: none. Only for who can repeat
     /// them: what was not synced is lost with the process, not just with the machine. Twice as much may be in memory.
     pub write_buffer_bytes: u64,
-    /// Threads that write tables and merge them; at least 1. fjall has one more, which only writes.
+    /// Threads that write tables and merge them; at least 1. fjall has more, of which so many merge at once.
     pub worker_threads: usize,
     /// Compresses tables with LZ4: less disk, more work per read of a cold block. fjall keeps the value that its
     /// folder was created with.

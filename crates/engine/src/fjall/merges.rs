@@ -4,12 +4,14 @@
 //! waits while what is left belongs to others (`limits::DISK_MERGE_RESERVE_BYTES`). That there is room for it in the end is
 //! up to those who write ([`Engine::headroom`](crate::Engine::headroom)). fjall shows each pair to a filter on its way from
 //! table to table; this one keeps them all.
+//!
+//! The filter also bounds how many merges run at once, since each holds the table that it writes in memory.
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc, Condvar, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -38,15 +40,17 @@ pub(super) struct Merges {
     /// Bytes of the disk that they leave free.
     reserve: AtomicU64,
     is_closed: AtomicBool,
+    permits: Arc<Permits>,
     /// Keyspaces and their folders, once they are open.
     folders: OnceLock<Vec<(String, PathBuf)>>,
 }
 
 impl Merges {
-    pub(super) fn new(dir: &Path) -> Arc<Merges> {
+    pub(super) fn new(dir: &Path, at_once: usize) -> Arc<Merges> {
         let reserve = AtomicU64::new(limits::DISK_MERGE_RESERVE_BYTES);
         let (dir, is_closed) = (dir.to_owned(), AtomicBool::new(false));
-        Arc::new(Merges { dir, reserve, is_closed, folders: OnceLock::new() })
+        let permits = Permits::new(at_once);
+        Arc::new(Merges { dir, reserve, is_closed, permits, folders: OnceLock::new() })
     }
 
     /// Says where the tables lie.
@@ -90,6 +94,39 @@ impl Merges {
     }
 }
 
+/// A semaphore that serves merges in the order of their arrival.
+struct Permits {
+    /// The next merge's number.
+    arrived: AtomicU64,
+    /// Merges with a number below this may run.
+    admitted: Mutex<u64>,
+    released: Condvar,
+}
+
+/// Lets the next merge run when it is dropped.
+struct Permit(Arc<Permits>);
+
+impl Permits {
+    fn new(count: usize) -> Arc<Permits> {
+        let admitted = Mutex::new(count as u64);
+        Arc::new(Permits { arrived: AtomicU64::new(0), admitted, released: Condvar::new() })
+    }
+
+    fn acquire(self: &Arc<Permits>) -> Permit {
+        let number = self.arrived.fetch_add(1, Ordering::Relaxed);
+        let admitted = self.admitted.lock().expect("counting does not panic");
+        drop(self.released.wait_while(admitted, |admitted| *admitted <= number));
+        Permit(Arc::clone(self))
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        *self.0.admitted.lock().expect("counting does not panic") += 1;
+        self.0.released.notify_all();
+    }
+}
+
 /// What fjall is given for a keyspace.
 pub(super) struct Filters {
     pub(super) merges: Arc<Merges>,
@@ -105,6 +142,7 @@ impl Factory for Filters {
         Box::new(Merge {
             merges: Arc::clone(&self.merges),
             keyspace: self.keyspace.clone(),
+            permit: None,
             growing: None,
             // The first pair is a reason to look.
             since_look: STEP,
@@ -115,6 +153,8 @@ impl Factory for Filters {
 struct Merge {
     merges: Arc<Merges>,
     keyspace: String,
+    /// Taken at the first look: fjall holds the locks of the tree while it makes the filter.
+    permit: Option<Permit>,
     /// From the second look on: small merges have nothing to write out.
     growing: Option<Growing>,
     since_look: usize,
@@ -122,6 +162,7 @@ struct Merge {
 
 impl Merge {
     fn look(&mut self) -> io::Result<()> {
+        self.permit.get_or_insert_with(|| self.merges.permits.acquire());
         self.merges.wait_for_room()?;
         match &mut self.growing {
             Some(growing) => growing.write_out(),
@@ -141,5 +182,31 @@ impl CompactionFilter for Merge {
         }
         self.since_look += item.key().len() + item.value()?.len();
         Ok(Verdict::Keep)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn merges_beyond_the_bound_wait_and_run_in_order() {
+        let (permits, ran) = (&Permits::new(1), &Mutex::new(Vec::new()));
+        thread::scope(|scope| {
+            let _first = permits.acquire();
+            for number in 1..=3 {
+                scope.spawn(move || {
+                    let _permit = permits.acquire();
+                    ran.lock().unwrap().push(number);
+                });
+                while permits.arrived.load(Ordering::Relaxed) <= number {
+                    thread::yield_now();
+                }
+            }
+            ran.lock().unwrap().push(0);
+        });
+        assert_eq!(*ran.lock().unwrap(), [0, 1, 2, 3]);
     }
 }
