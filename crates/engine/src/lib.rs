@@ -62,7 +62,7 @@ pub use newest::{past_versions, versioned};
 pub use open::{Kind, Options, open};
 use types::{Bytes, Cf, KeyRange};
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 /// Longest key that an engine takes. What a user may send is far below (`types::limits`).
 pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
@@ -171,6 +171,10 @@ pub trait Engine: fmt::Debug + Send + Sync {
 pub trait Snapshot: fmt::Debug + Send + Sync {
     /// The value of `key`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
+
+    /// Announces gets of `keys`, so that a cache can load their rows side by side. It changes no result and reads no disk.
+    #[expect(unused_variables, reason = "it is for caches")]
+    fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {}
 
     /// Of all pairs in [`Family::Write`] whose keys are `key` with [`VERSION_BYTES`] behind it the first: these bytes, as a
     /// big-endian number, and the value. Whoever counts versions backwards finds the newest one.

@@ -18,6 +18,7 @@
 //! the key without the version; the version begins its value. [`Family::Meta`] is read when a store starts, and not kept at all.
 
 use std::{
+    borrow::Cow,
     cmp::Ordering,
     sync::{Mutex, MutexGuard},
 };
@@ -38,6 +39,12 @@ const ROW_BYTES_MAX: usize = SET_BYTES / 4;
 
 /// Memory that a row takes beside its key and value.
 const ROW_OVERHEAD: usize = size_of::<Row>() + 16;
+
+/// Bytes of a line of the processor's cache.
+const LINE_BYTES: usize = 64;
+
+/// Lines of a row that are prefetched. The processor loads the rest by itself once they are read in order.
+const LINES_PREFETCHED: usize = 8;
 
 /// The cache. By default it keeps nothing.
 #[derive(Default)]
@@ -88,6 +95,22 @@ impl RowCache {
             Family::Default | Family::Lock => self.read(family, key, number),
             Family::Write | Family::Meta => None,
         }
+    }
+
+    /// Loads the rows of `keys` into the processor's cache. A get misses that three times in a row: at the set, the row and its
+    /// data. Here each step is taken for all keys before the next one, so that their misses overlap.
+    pub(crate) fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
+        let mut places = Vec::with_capacity(keys.len());
+        places.extend(keys.iter().filter_map(|key| self.place(family, key)));
+        places.iter().for_each(|(place, _)| prefetch::<Place>(place));
+        let each_row = |load: fn(&Row)| {
+            for (place, tag) in &places {
+                let set = lock(place);
+                set.tagged(*tag).take(1).for_each(|i| load(&set.rows[i]));
+            }
+        };
+        each_row(prefetch::<Row>);
+        each_row(|row| prefetch::<[u8]>(&row.data));
     }
 
     /// Takes in what the engine had for snapshot `number`.
@@ -215,13 +238,18 @@ impl RowCache {
     }
 
     fn set(&self, family: Family, key: &[u8]) -> Option<(MutexGuard<'_, Set>, u16)> {
+        self.place(family, key).map(|(place, tag)| (lock(place), tag))
+    }
+
+    /// The place of a key's set, and the key's tag.
+    fn place(&self, family: Family, key: &[u8]) -> Option<(&Place, u16)> {
         if self.sets.is_empty() {
             return None;
         }
-        // Who chooses keys that meet in one set makes them push each other out, and nothing worse.
+        // Keys that are chosen to meet in one set push each other out, and do no other harm.
         let hash = xxh3_64_with_seed(key, family as u64);
         let place = ((u128::from(hash) * self.sets.len() as u128) >> 64) as usize;
-        Some((lock(&self.sets[place]), hash as u16))
+        Some((&self.sets[place], hash as u16))
     }
 }
 
@@ -229,12 +257,30 @@ fn lock(set: &Place) -> MutexGuard<'_, Set> {
     set.0.lock().expect("nobody panics with a set in hand")
 }
 
+/// Asks the processor to load `value`, and does not wait for it. Stable Rust has the instruction for x86 only.
+fn prefetch<T: ?Sized>(value: &T) {
+    let start = std::ptr::from_ref(value).cast::<i8>();
+    let bytes = start.addr() % LINE_BYTES + size_of_val(value);
+    for line in 0..bytes.div_ceil(LINE_BYTES).min(LINES_PREFETCHED) {
+        let _address = start.wrapping_add(line * LINE_BYTES);
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: every x86-64 processor has the instruction, and it faults at no address.
+        unsafe {
+            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+            _mm_prefetch::<_MM_HINT_T0>(_address);
+        }
+    }
+}
+
 impl Set {
-    fn find(&self, tag: u16, family: Family, key: &[u8]) -> Option<usize> {
+    /// The rows that have `tag`.
+    fn tagged(&self, tag: u16) -> impl Iterator<Item = usize> {
         let tags = self.tags[..self.rows.len()].iter().enumerate();
-        tags.filter(|(_, found)| **found == tag)
-            .map(|(i, _)| i)
-            .find(|&i| self.rows[i].is_of(family, key))
+        tags.filter(move |(_, found)| **found == tag).map(|(i, _)| i)
+    }
+
+    fn find(&self, tag: u16, family: Family, key: &[u8]) -> Option<usize> {
+        self.tagged(tag).find(|&i| self.rows[i].is_of(family, key))
     }
 
     /// The row of a key, for a read of snapshot `number`; `None` if it does not hold there.
@@ -358,6 +404,16 @@ mod tests {
         assert_eq!((cache.get(F, b"k", 9), cache.get(F, b"k", 10)), (None, some("w")));
         cache.write(F, b"k", 11, None);
         assert_eq!((cache.get(F, b"k", 10), cache.get(F, b"k", 11)), (None, Some(None)));
+    }
+
+    #[test]
+    fn a_prefetch_changes_no_answer() {
+        for (bytes, kept) in [(0, None), (SET_BYTES as u64, some("v"))] {
+            let cache = RowCache::new(bytes);
+            cache.fill(F, b"k", 1, Some(b"v"));
+            cache.prefetch(F, &["k", "other", "", "k"].map(|key| key.as_bytes().into()));
+            assert_eq!((cache.get(F, b"k", 1), cache.get(F, b"other", 1)), (kept, None));
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod layer;
 mod window;
 
 use std::{
+    borrow::Cow,
     fmt,
     path::{Path, PathBuf},
     sync::{
@@ -575,6 +576,10 @@ impl Snapshot for View {
         let found = self.layer.get(family, key)?;
         self.rows.fill(family, key, self.number, found.as_deref());
         Ok(found)
+    }
+
+    fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
+        self.rows.prefetch(family, keys);
     }
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {

@@ -220,9 +220,8 @@ impl BatchCommands {
         room: &Option<Arc<Room>>,
         cx: &mut Context<'_>,
     ) {
-        // One view for all gets of the batch: taken now, after every request of it has arrived.
-        let mut view = None;
         let (began, mut gets) = (self.kv.times().now(), 0);
+        let view = self.view_for_gets(&batch);
         if self.feedback_at <= began {
             self.feedback_at = began + feedback::INTERVAL;
             self.ready.feedback = Some(self.kv.health());
@@ -233,11 +232,12 @@ impl BatchCommands {
             let Some(id) = ids.next() else { break };
             match request.cmd {
                 Some(Command::RawGet(get)) if !self.ready.is_large() => {
-                    match self.get_at_once(&mut view, &get) {
+                    match view.as_ref().and_then(|view| self.kv.raw_get_in(view, &get)) {
                         Some(reply) => {
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;
                         }
+                        // The leader has to be asked first, or there has to be room for a large value.
                         None => self.begin(id, Some(Command::RawGet(get)), room, cx),
                     }
                 }
@@ -259,20 +259,18 @@ impl BatchCommands {
         }
     }
 
-    /// `None`: the leader has to be asked first, or there has to be room for a large value.
-    fn get_at_once(
-        &self,
-        view: &mut Option<View>,
-        get: &kvrpcpb::RawGetRequest,
-    ) -> Option<kvrpcpb::RawGetResponse> {
-        if view.is_none() {
-            match self.kv.view() {
-                Ok(fresh) => *view = Some(fresh),
-                Err(error) => return Some(kvrpcpb::RawGetResponse::failed(&error)),
-            }
-        }
-        let view = view.as_ref().expect("was filled above");
-        self.kv.raw_get_in(view, get)
+    /// One view for all raw gets of a batch, taken after every one of them has arrived. `None` if there are none, or if the
+    /// store has failed: each get then reports that itself.
+    fn view_for_gets(&self, batch: &BatchCommandsRequest) -> Option<View> {
+        let keys = batch.requests.iter().filter_map(|request| match &request.cmd {
+            Some(Command::RawGet(get)) => Some(&get.key[..]),
+            _ => None,
+        });
+        let mut keys = keys.peekable();
+        keys.peek()?;
+        let view = self.kv.view().ok()?;
+        view.raw_prefetch(keys);
+        Some(view)
     }
 
     /// Starts a command, unless too many are under way.

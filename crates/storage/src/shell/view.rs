@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine::{Meter, Snapshot};
+use engine::{Family, Meter, Snapshot};
 use types::{Bytes, Cf, KeyRange, Region, RequestContext};
 
 use super::storage::Inner;
@@ -12,6 +12,9 @@ use crate::{
 
 /// Keys that one command of a deletion removes: a store does little else until it is through.
 const DELETED_AT_ONCE: usize = 1024;
+
+/// The rows of more keys would push each other out of the processor's cache. Batches of TiKV's clients are no larger.
+const PREFETCHED_MAX: usize = 128;
 
 /// One moment of the data: an engine snapshot and a reading of the clock.
 ///
@@ -55,6 +58,16 @@ impl View {
     /// The value of `key`, `None` if there is none or it has expired. An empty value is a value.
     pub fn raw_get(&self, ctx: &RequestContext, cf: &str, key: &[u8]) -> Result<Option<Bytes>> {
         self.read(|reader| reader.get(ctx, cf, key))
+    }
+
+    /// Announces gets of `keys` in the default column family, which makes a batch of them faster.
+    pub fn raw_prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let layout = self.inner.checks().layout;
+        let mut stored = Vec::with_capacity(PREFETCHED_MAX);
+        stored.extend(keys.take(PREFETCHED_MAX).filter_map(|key| layout.stored(key).ok()));
+        if 1 < stored.len() {
+            self.snapshot.prefetch(Family::Default, &stored);
+        }
     }
 
     /// The pairs of those `keys` that exist, in the order of `keys`. All of them must lie in the region.
