@@ -2,7 +2,7 @@
 
 use proto::{deadlock, kvrpcpb};
 use txn::{
-    Assertion, ConflictReason, Isolation, Key, KeyError, Lock, LockInfo, LockKind, Read, WaitFor,
+    Assertion, ConflictReason, Isolation, KeyError, Lock, LockInfo, LockKind, Read, WaitFor,
     commands::{AssertionLevel, Mutation, MutationOp, PessimisticAction},
 };
 use types::{Bytes, TimeStamp};
@@ -68,7 +68,7 @@ pub(crate) fn assertion_level(level: kvrpcpb::AssertionLevel) -> AssertionLevel 
 
 /// A lock that was found on a user's key, as clients get it.
 pub(crate) fn found_lock((key, lock): (Bytes, Lock)) -> kvrpcpb::LockInfo {
-    lock_to_proto(lock.info(&Key::new(key)))
+    lock_to_proto(lock.into_info(key))
 }
 
 /// A lock as clients get it.

@@ -7,7 +7,7 @@ use crate::{
     error::Result,
     layout::stored_range,
     lock::Lock,
-    reader::{decode_lock, user_key},
+    reader::{decode_key, decode_lock},
 };
 
 /// Locks with their keys (of the user), and the key from which to go on; `None` when there are no more.
@@ -28,11 +28,11 @@ pub fn find_locks(
     let mut is_there = !range.is_empty() && locks.seek_to_first()?;
     while is_there {
         if found.len() == limit || looked_at == limit.saturating_mul(SKIPPED_MAX) {
-            return Ok((found, Some(user_key(Cf::Lock, locks.key())?.user().clone())));
+            return Ok((found, Some(decode_key(Cf::Lock, locks.key())?)));
         }
         let lock = decode_lock(locks.key(), locks.value())?;
         if filter(&lock) {
-            found.push((user_key(Cf::Lock, locks.key())?.user().clone(), lock));
+            found.push((decode_key(Cf::Lock, locks.key())?, lock));
         }
         looked_at += 1;
         is_there = locks.next()?;

@@ -102,9 +102,14 @@ impl Lock {
 
     /// The lock as it stands in answers.
     pub fn info(&self, key: &Key) -> LockInfo {
+        self.clone().into_info(key.user().clone())
+    }
+
+    /// The same without copies, for lists of locks. `key` is the user's.
+    pub fn into_info(self, key: Bytes) -> LockInfo {
         LockInfo {
-            key: key.user().clone(),
-            primary: self.primary.clone(),
+            key,
+            primary: self.primary,
             start_ts: self.start_ts,
             ttl: self.ttl,
             kind: self.kind,
@@ -112,7 +117,7 @@ impl Lock {
             for_update_ts: self.for_update_ts,
             min_commit_ts: self.min_commit_ts,
             use_async_commit: self.use_async_commit,
-            secondaries: self.secondaries.clone(),
+            secondaries: self.secondaries,
             unchanged_ms: 0,
         }
     }

@@ -11,7 +11,7 @@ use crate::{
     error::{Error, Result},
     layout::{Key, split_version, stored_range},
     lock::Lock,
-    reader::{Reader, current_record, decode_lock, user_key},
+    reader::{Reader, current_record, decode_key, decode_lock, user_key},
     write::Write,
 };
 
@@ -131,7 +131,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
                 Cf::Lock => Bytes::copy_from_slice(iter.key()),
                 Cf::Default | Cf::Write => Bytes::copy_from_slice(cut(cf, iter.key())?.0),
             };
-            keys.insert(user_key(cf, &encoded)?.user().clone());
+            keys.insert(decode_key(cf, &encoded)?);
             found = leave(iter.as_mut(), &encoded)?;
         }
     }

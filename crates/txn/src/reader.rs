@@ -272,10 +272,15 @@ pub(crate) fn decode_lock(stored: &[u8], bytes: &[u8]) -> Result<Lock> {
 
 /// The key of the user that lies under the memcomparable form `encoded`.
 pub(crate) fn user_key(cf: Cf, encoded: &[u8]) -> Result<Key> {
+    decode_key(cf, encoded).map(Key::new)
+}
+
+/// The same as bare bytes, which saves encoding it again.
+pub(crate) fn decode_key(cf: Cf, encoded: &[u8]) -> Result<Bytes> {
     let user = types::key::decode_exact(encoded).ok_or_else(|| Error::Corrupt {
         cf,
         key: Bytes::copy_from_slice(encoded),
         source: DecodeError::Invalid("memcomparable key"),
     })?;
-    Ok(Key::new(user))
+    Ok(user.into())
 }

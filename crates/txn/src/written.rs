@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     layout,
     lock::LockKind,
-    reader::{decode_lock, user_key},
+    reader::{decode_key, decode_lock},
     write::WriteKind,
 };
 
@@ -71,7 +71,7 @@ pub fn written(
             found.others += u64::from(exists);
             continue;
         }
-        let key = user_key(Cf::Write, &key)?.user().clone();
+        let key = decode_key(Cf::Write, &key)?;
         snapshot.keep(key.len())?;
         let next: Bytes = [&key[..], &[0]].concat().into();
         found.keys.push(key);

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 
+use futures_util::future::join;
 use proto::kvrpcpb::{
     DeleteRangeRequest, DeleteRangeResponse, RawDeleteRangeRequest, SplitRegionRequest,
     SplitRegionResponse,
@@ -38,18 +39,19 @@ impl KvService {
         let (mut start, end) = (request.start_key, request.end_key);
         // A range that is refused loses none of its pieces.
         self.storage().check_raw_delete_range(&context, &request.cf, &start, &end)?;
-        loop {
-            let (cf, from, to) = (request.cf.clone(), start.clone(), end.clone());
-            let cut =
-                self.read(&context, time, 0, move |view| view.raw_cut(&context, &cf, &from, &to));
-            let (cut, _) = cut.await?;
-            let bound = cut.clone().unwrap_or_else(|| end.clone());
-            self.storage().raw_delete_range(&context, &request.cf, start, bound).await?;
-            match cut {
-                Some(cut) => start = cut,
-                None => return Ok(()),
-            }
+        let cut_from = |from: &Bytes| {
+            let (cf, from, to) = (request.cf.clone(), from.clone(), end.clone());
+            self.read(&context, time, 0, move |view| view.raw_cut(&context, &cf, &from, &to))
+        };
+        let delete = |from, to| self.storage().raw_delete_range(&context, &request.cf, from, to);
+        let mut cut = cut_from(&start).await?.0;
+        while let Some(bound) = cut {
+            // The next cut is looked for while this piece waits for the disk.
+            let (deleted, next) = join(delete(start, bound.clone()), cut_from(&bound)).await;
+            deleted?;
+            (start, cut) = (bound, next?.0);
         }
+        delete(start, end).await
     }
 
     /// Removes all transactional data of a range that lies in the region: every version, and locks. `notify_only` has nothing
