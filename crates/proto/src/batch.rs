@@ -11,8 +11,9 @@ use prost::{
 use tonic::Status;
 
 use crate::{
-    Wire,
+    Need, Wire,
     count::{self, BYTES_MIN, FIELDS_MAX, Fields},
+    entering::medium_bytes,
     tikvpb::{BatchCommandsRequest, batch_commands_request::Request},
     wire,
 };
@@ -23,6 +24,9 @@ const REQUEST_IDS: u32 = 2;
 
 /// So many fields take as much memory as an empty command.
 const FIELDS_OF_COMMAND: usize = 8;
+
+/// Smaller messages are always a single part.
+const PARTED_BYTES_MIN: usize = 16 << 10;
 
 /// An undecoded `BatchCommandsRequest`.
 #[derive(Debug)]
@@ -63,16 +67,22 @@ impl Batch {
         self.commands.is_empty()
     }
 
-    /// The memory of the next part at most, in fields; 0 for a small one.
-    pub(crate) fn weight_of_part(&self) -> usize {
-        if self.commands.len() < BYTES_MIN {
-            return 0;
+    /// The room that the next part needs at most. `None`: it has only small commands, and not very many.
+    pub(crate) fn need_of_part(&self) -> Option<Need> {
+        let is_whole = self.commands.len() < PARTED_BYTES_MIN;
+        let (mut weight, mut medium) = (0, 0);
+        for (_, request) in Fields(&self.commands).filter(|field| field.0 == REQUESTS) {
+            if is_whole && request.len() < BYTES_MIN {
+                continue;
+            }
+            let fields = fields_of(request);
+            weight += FIELDS_OF_COMMAND + fields;
+            if FIELDS_MAX <= weight {
+                break;
+            }
+            medium += medium_bytes(request.len(), fields);
         }
-        let mut requests = Fields(&self.commands).filter(|field| field.0 == REQUESTS);
-        let weight = requests.try_fold(0, |weight, (_, request)| {
-            Some(weight + FIELDS_OF_COMMAND + fields_of(request)).filter(|&sum| sum < FIELDS_MAX)
-        });
-        weight.unwrap_or(FIELDS_MAX)
+        Need::to_decode(weight.min(FIELDS_MAX), medium)
     }
 
     /// Decodes the next commands: as many as take the memory of the largest unary request.
@@ -80,7 +90,7 @@ impl Batch {
     /// # Errors
     /// INTERNAL: the message is damaged.
     pub fn take_part(&mut self) -> Result<Part, Status> {
-        if self.ids.is_none() && self.commands.len() < BYTES_MIN {
+        if self.ids.is_none() && self.commands.len() < PARTED_BYTES_MIN {
             let whole = std::mem::take(&mut self.commands);
             return BatchCommandsRequest::parse(whole).map(Part::Commands);
         }
@@ -196,9 +206,19 @@ mod tests {
     #[test]
     fn a_part_is_weighed_before_it_is_decoded() {
         let mut batch = Batch::parse(batch(0, vec![get(5120); 60]).encode_to_vec().into()).unwrap();
-        assert_eq!(batch.weight_of_part(), FIELDS_MAX);
+        assert_eq!(batch.need_of_part(), Some(Need::Fields(FIELDS_MAX)));
         batch.take_part().unwrap();
-        assert_eq!(batch.weight_of_part(), 9 * (FIELDS_OF_COMMAND + 5120));
+        assert_eq!(batch.need_of_part(), Some(Need::Fields(9 * (FIELDS_OF_COMMAND + 5120))));
+    }
+
+    #[test]
+    fn medium_commands_need_room_and_small_ones_beside_them_do_not() {
+        let need = |requests| {
+            Batch::parse(batch(0, requests).encode_to_vec().into()).unwrap().need_of_part()
+        };
+        assert_eq!(need(vec![get(2); 128]), None);
+        let bytes = get(500).encoded_len() + 500 * Need::FIELD_BYTES;
+        assert_eq!(need(vec![get(500), get(2), get(500)]), Some(Need::Medium(2 * bytes)));
     }
 
     #[test]
@@ -216,10 +236,10 @@ mod tests {
     #[test]
     fn ids_may_stand_anywhere_and_damage_is_an_error() {
         let commands =
-            BatchCommandsRequest { requests: vec![get(BYTES_MIN); 3], ..Default::default() };
+            BatchCommandsRequest { requests: vec![get(PARTED_BYTES_MIN); 3], ..Default::default() };
         // One id is unpacked, one is packed, and the third is missing.
         let message = [&[16, 5][..], &commands.encode_to_vec(), &[18, 1, 6]].concat();
-        let expected = Part::Commands(batch(5, vec![get(BYTES_MIN); 2]));
+        let expected = Part::Commands(batch(5, vec![get(PARTED_BYTES_MIN); 2]));
         assert!(parts(message.clone()).unwrap() == [expected]);
         for length in [message.len() / 2, message.len() - 1] {
             assert!(parts(message[..length].to_vec()).is_err());

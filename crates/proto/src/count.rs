@@ -4,8 +4,8 @@
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
 
-/// Smaller requests are not looked at.
-pub(crate) const BYTES_MIN: usize = 16 << 10;
+/// The fields of smaller requests are not counted.
+pub(crate) const BYTES_MIN: usize = 256;
 
 /// Fields of one request, lists included. At some hundred bytes each they take 30 MiB.
 pub(crate) const FIELDS_MAX: usize = 256 << 10;

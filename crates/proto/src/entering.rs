@@ -5,11 +5,15 @@
 //! not come would keep others waiting: its call ends.
 //!
 //! A message of many small fields takes far more memory decoded than on the wire, so it waits a second time before it is decoded.
+//! So does a message of medium size, which is received without room: thousands of them may be under way at once.
+//!
+//! A stream that waits is not read any further. Nothing holds back unary calls in that way, so they are refused when too many
+//! wait already ([`Backlog`]).
 
 use std::{
     any::Any,
     fmt,
-    future::Future,
+    future::{Future, poll_fn},
     pin::Pin,
     sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll, ready},
@@ -18,16 +22,22 @@ use std::{
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, Sleep, sleep},
+};
 use tonic::{Status, codegen::StdError};
 
 use crate::{Batch, wire::PREFIX_BYTES};
 
-/// Messages of no more bytes are not counted: windows of HTTP/2 hold as much.
+/// Messages of no more bytes are received without room: windows of HTTP/2 hold as much.
 const SMALL: usize = 64 << 10;
 
-/// Nor are so few fields.
+/// A message with more fields is large, whatever its bytes.
 const FEW_FIELDS: usize = 4096;
+
+/// About the memory of a call without its message. Requests that take no more than this again are not counted.
+const CALL_BYTES: usize = 8 << 10;
 
 /// How long a message that has room may stand still.
 const STILL_MAX: Duration = Duration::from_secs(10);
@@ -45,34 +55,105 @@ pub enum Need {
     Bytes(usize),
     /// To be decoded. The message holds the room for its bytes meanwhile, so the two must not share a bound.
     Fields(usize),
+    /// The same for requests of medium size, which take so many bytes decoded.
+    Medium(usize),
 }
+
+impl Need {
+    /// What a field of a request takes beside its bytes: decoded, in stored form, and as a change.
+    pub const FIELD_BYTES: usize = 256;
+
+    /// The need of a message with so many `fields`, whose requests have `medium` as the sum of their [`medium_bytes`].
+    pub(crate) fn to_decode(fields: usize, medium: usize) -> Option<Need> {
+        match FEW_FIELDS < fields {
+            true => Some(Need::Fields(fields)),
+            false => (0 < medium).then_some(Need::Medium(medium)),
+        }
+    }
+}
+
+/// The memory of a decoded request beyond the room that it was received with; 0 if that is too little to be counted.
+pub(crate) fn medium_bytes(length: usize, fields: usize) -> usize {
+    let bytes = fields * Need::FIELD_BYTES + uncounted(length);
+    if CALL_BYTES < bytes { bytes } else { 0 }
+}
+
+/// The bytes of a received message that no room covers.
+fn uncounted(length: usize) -> usize {
+    if length <= SMALL { length } else { 0 }
+}
+
+/// Bounds the memory of unary calls that wait for room. Clones share the bound.
+#[derive(Clone, Debug)]
+pub struct Backlog {
+    free: Arc<Semaphore>,
+    window: usize,
+}
+
+impl Backlog {
+    /// A bound of `bytes_max`. HTTP/2 takes in `window` bytes of a message that nobody reads.
+    pub fn new(bytes_max: usize, window: usize) -> Backlog {
+        Backlog { free: Arc::new(Semaphore::new(bytes_max.min(Semaphore::MAX_PERMITS))), window }
+    }
+}
+
+/// Waits for the room of a message of `length` bytes, unless it would have to wait in a `backlog` that is full.
+async fn wait(
+    mut finding: Finding,
+    length: usize,
+    backlog: Option<Backlog>,
+) -> Result<Room, Status> {
+    let Some(Backlog { free, window }) = backlog else { return Ok(finding.await) };
+    if let Poll::Ready(room) = poll_fn(|cx| Poll::Ready(finding.as_mut().poll(cx))).await {
+        return Ok(room);
+    }
+    let bytes = u32::try_from(CALL_BYTES + length.min(window)).unwrap_or(u32::MAX);
+    let _place = free.try_acquire_many(bytes).map_err(|_| too_many_wait())?;
+    Ok(finding.await)
+}
+
+/// A [`wait`] that is under way.
+type Waiting = Pin<Box<dyn Future<Output = Result<Room, Status>> + Send>>;
 
 /// Finds room for messages. Clones are the same; the default counts nothing.
 #[derive(Clone, Default)]
-pub struct Entering(Option<Arc<dyn Fn(Need) -> Finding + Send + Sync>>);
+pub struct Entering {
+    find: Option<Arc<dyn Fn(Need) -> Finding + Send + Sync>>,
+    backlog: Option<Backlog>,
+}
 
 impl Entering {
-    /// Has each large message wait for the room that `find` returns.
-    pub fn counted<F>(find: impl Fn(Need) -> F + Send + Sync + 'static) -> Entering
+    /// Has each message that is not small wait for the room that `find` returns.
+    pub fn counted<F>(
+        backlog: Backlog,
+        find: impl Fn(Need) -> F + Send + Sync + 'static,
+    ) -> Entering
     where
         F: Future<Output = Room> + Send + 'static,
     {
-        Entering(Some(Arc::new(move |need| Box::pin(find(need)))))
+        Entering { find: Some(Arc::new(move |need| Box::pin(find(need)))), backlog: Some(backlog) }
     }
 
-    /// Room to decode so many fields. `None`: they need none.
-    pub(crate) fn for_fields(&self, fields: usize) -> Option<Finding> {
-        self.0.as_ref().filter(|_| FEW_FIELDS < fields).map(|find| find(Need::Fields(fields)))
+    /// Room to decode the message of a unary call. `None`: it needs none.
+    pub(crate) fn to_decode(&self, length: usize, fields: usize) -> Option<Waiting> {
+        let need = Need::to_decode(fields, medium_bytes(length, fields))?;
+        self.wait_for(need, uncounted(length))
+    }
+
+    fn wait_for(&self, need: Need, length: usize) -> Option<Waiting> {
+        Some(Box::pin(wait(self.find.as_ref()?(need), length, self.backlog.clone())))
     }
 
     /// The request of a call with a stream of messages, which finds [`Rooms`] among its extensions.
     pub(crate) fn stream<B>(
-        self,
+        mut self,
         mut request: http::Request<B>,
         limit: usize,
     ) -> http::Request<StreamGate<B>> {
+        // A refusal would end the stream for all of its callers.
+        self.backlog = None;
         let rooms = Rooms { entering: self.clone(), last: Arc::default() };
-        if self.0.is_some() {
+        if self.find.is_some() {
             request.extensions_mut().insert(rooms.clone());
         }
         request.map(|body| StreamGate { gate: Gate::new(Box::pin(body), self, limit), rooms })
@@ -81,7 +162,7 @@ impl Entering {
 
 impl fmt::Debug for Entering {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Entering").field(&self.0.is_some()).finish()
+        f.debug_tuple("Entering").field(&self.find.is_some()).finish()
     }
 }
 
@@ -96,7 +177,7 @@ pub struct Rooms {
 impl Rooms {
     /// Room to decode the next part of `batch`. `None`: it needs none.
     pub fn for_part(&self, batch: &Batch) -> Option<Finding> {
-        self.entering.for_fields(batch.weight_of_part())
+        Some(self.entering.find.as_ref()?(batch.need_of_part()?))
     }
 
     /// Takes the room of the last message, to keep it until the message was dealt with. `None`: the message is small.
@@ -121,7 +202,7 @@ pub(crate) struct Gate<B> {
     prefix_bytes: usize,
     /// Bytes of the present message that are still to be passed on.
     left: usize,
-    finding: Option<Finding>,
+    finding: Option<Waiting>,
     room: Option<Room>,
     /// Runs out when a message that has room stands still.
     patience: Option<Pin<Box<Sleep>>>,
@@ -150,7 +231,9 @@ impl<B> Gate<B> {
 
     /// How much of the piece may be passed on: up to the end of the first prefix that announces a large message.
     fn passes(&mut self) -> usize {
-        let Some(find) = &self.entering.0 else { return self.piece.len() };
+        if self.entering.find.is_none() {
+            return self.piece.len();
+        }
         let mut at = 0;
         while at < self.piece.len() {
             if 0 < self.left {
@@ -168,7 +251,7 @@ impl<B> Gate<B> {
                 (self.prefix_bytes, self.left) = (0, u32::from_be_bytes(length) as usize);
                 // A unary call has its room still, and what follows its message is nobody's.
                 if (SMALL + 1..=self.limit).contains(&self.left) && self.room.is_none() {
-                    self.finding = Some(find(Need::Bytes(self.left)));
+                    self.finding = self.entering.wait_for(Need::Bytes(self.left), self.left);
                     break;
                 }
             }
@@ -191,8 +274,9 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         if let Some(finding) = &mut this.finding {
-            this.room = Some(ready!(finding.as_mut().poll(cx)));
+            let found = ready!(finding.as_mut().poll(cx));
             this.finding = None;
+            this.room = Some(found?);
             this.patience = Some(Box::pin(sleep(STILL_MAX)));
         }
         if this.piece.is_empty() {
@@ -222,6 +306,12 @@ where
     fn is_end_stream(&self) -> bool {
         self.piece.is_empty() && self.finding.is_none() && self.body.is_end_stream()
     }
+}
+
+fn too_many_wait() -> Status {
+    Status::unavailable(
+        "server is busy: too many requests wait for memory; send fewer at once, or raise memory.limit",
+    )
 }
 
 fn stands_still() -> Status {
@@ -298,11 +388,12 @@ mod tests {
         let (give, rooms) = mpsc::unbounded_channel::<Room>();
         let (ask, asked) = mpsc::unbounded_channel();
         let rooms = Arc::new(tokio::sync::Mutex::new(rooms));
-        let entering = Entering::counted(move |need| {
-            ask.send(need).unwrap();
-            let rooms = Arc::clone(&rooms);
-            async move { rooms.lock().await.recv().await.unwrap() }
-        });
+        let entering =
+            Entering::counted(Backlog::new(2 * (CALL_BYTES + SMALL), SMALL), move |need| {
+                ask.send(need).unwrap();
+                let rooms = Arc::clone(&rooms);
+                async move { rooms.lock().await.recv().await.unwrap() }
+            });
         (entering, give, asked)
     }
 
@@ -362,6 +453,28 @@ mod tests {
         assert_eq!(asked.try_recv(), Ok(Need::Fields(10_000)));
         give.send(Box::new(room)).unwrap();
         assert!(!call.await.unwrap().headers().contains_key("grpc-status"));
+    }
+
+    #[tokio::test]
+    async fn a_full_backlog_refuses_unary_calls_that_would_wait_and_no_stream() {
+        let (entering, _give, _asked) = by_hand();
+        let mut cx = Context::from_waker(Waker::noop());
+        let large = || Pieces([message(4 * SMALL).into()].into());
+        let mut waiting = Gate::new(large(), entering.clone(), 1 << 20);
+        while next(&mut waiting).is_some() {}
+        let medium = || entering.to_decode(SMALL, 2).unwrap();
+        let mut second = medium();
+        assert!(second.as_mut().poll(&mut cx).is_pending());
+
+        assert_eq!(medium().await.unwrap_err().code(), tonic::Code::Unavailable);
+        assert!(entering.to_decode(1000, 5).is_none(), "small requests need no room");
+        let at_once: Finding = Box::pin(async { Box::new(()) as Room });
+        assert!(wait(at_once, SMALL, entering.backlog.clone()).await.is_ok());
+        let mut stream = entering.clone().stream(http::Request::new(large()), 1 << 20).into_body();
+        assert!(next(&mut stream).is_some() && next(&mut stream).is_none());
+
+        drop(waiting);
+        assert!(medium().as_mut().poll(&mut cx).is_pending(), "a cancelled call frees its place");
     }
 
     #[tokio::test(start_paused = true)]

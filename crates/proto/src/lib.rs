@@ -32,7 +32,7 @@ mod wire;
 pub use batch::{Batch, Part};
 pub use call::Caller;
 pub use codec::SizedCodec;
-pub use entering::{Entering, Finding, Need, Room, Rooms};
+pub use entering::{Backlog, Entering, Finding, Need, Room, Rooms};
 pub use leaving::Leaving;
 pub use wire::{Rest, Streamed, Wire, frame, prefixed};
 

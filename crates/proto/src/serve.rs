@@ -120,8 +120,8 @@ where
     let mut body = Gate::new(body, way.entering.clone(), way.limit());
     let (message, _) = receive(&mut body, way.limit()).await?;
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
-    let decoded = match way.entering.for_fields(count::check(&message)?) {
-        Some(finding) => Some(finding.await),
+    let decoded = match way.entering.to_decode(message.len(), count::check(&message)?) {
+        Some(waiting) => Some(waiting.await?),
         None => None,
     };
     let metadata = MetadataMap::from_headers(parts.headers);

@@ -92,13 +92,14 @@ impl MemoryQuota {
     pub(crate) async fn wait(&self, bytes: usize) -> Result<Held, Error> {
         let bytes_max = self.shared().budget.max();
         match bytes <= bytes_max {
-            true => Ok(self.reserve(bytes.saturating_mul(2)).await),
+            true => Ok(self.reserve(bytes.saturating_mul(2), self).await),
             false => Err(too_large(bytes_max)),
         }
     }
 
-    /// Room for `bytes`, or all that there is if that is less. Waits for it, behind those who came before.
-    async fn reserve(&self, bytes: usize) -> Held {
+    /// Room for `bytes`, or all that there is if that is less. Waits for it, behind those who came before, and meanwhile ends
+    /// the connections whose `answers` do not leave.
+    async fn reserve(&self, bytes: usize, answers: &MemoryQuota) -> Held {
         let (mut turn, mut place) = {
             let mut shared = self.shared();
             let bytes = bytes.min(shared.budget.max());
@@ -114,7 +115,7 @@ impl MemoryQuota {
         let mut held = loop {
             match timeout(LOOK, &mut turn).await {
                 Ok(held) => break held.unwrap_or_else(|_| self.begin()),
-                Err(_) => self.end_stuck_connections(),
+                Err(_) => answers.end_stuck_connections(),
             }
         };
         place.id = None;

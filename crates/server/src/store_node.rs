@@ -260,7 +260,8 @@ impl StoreNode {
             };
             let memory = reads.memory().clone();
             let leaving = Leaving::counted(move |piece| memory.count(piece));
-            let entering = entering(bytes(config.memory.requests()), reads.memory().clone());
+            let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
+            let entering = entering(bytes(requests), bytes(backlog), reads.memory().clone());
             door.open(StoreMux {
                 forwarding,
                 tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))

@@ -24,6 +24,9 @@ const REQUESTS_MAX: ByteSize = ByteSize::mib(64);
 /// Whatever can be stored can be read, also where there is little memory.
 const ANSWERS_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 
+/// The smallest store lets about a hundred large calls wait.
+const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
+
 impl MemorySettings {
     /// Bytes of the engine's cache of blocks; with the one of rows and with requests 6/16 of what is shared.
     pub(crate) fn block_cache(&self) -> ByteSize {
@@ -43,6 +46,11 @@ impl MemorySettings {
     /// Bytes of large requests, from before they are read until they are answered. One of any size may come.
     pub(crate) fn requests(&self) -> ByteSize {
         self.sixteenths(1).min(REQUESTS_MAX)
+    }
+
+    /// Bytes of unary calls that wait for the memory of requests. Only an overloaded store has any.
+    pub(crate) fn backlog(&self) -> ByteSize {
+        self.sixteenths(2).max(BACKLOG_MIN)
     }
 
     /// Bytes of answers, from when they are made until they have left.

@@ -17,7 +17,7 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    sync::Notify,
+    sync::{Notify, OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
 
@@ -41,6 +41,8 @@ pub(crate) struct Connection {
     /// Whether the budget knows it.
     is_known: AtomicBool,
     end: Notify,
+    /// Room for one request of medium size.
+    own_room: Arc<Semaphore>,
 }
 
 impl Connection {
@@ -51,12 +53,18 @@ impl Connection {
             waiting: AtomicUsize::new(0),
             is_known: AtomicBool::new(false),
             end: Notify::new(),
+            own_room: Arc::new(Semaphore::new(1)),
         })
     }
 
     /// That of the request which is being answered, if it came by one.
     pub(super) fn current() -> Option<Arc<Connection>> {
         CONNECTION.try_with(Arc::clone).ok()
+    }
+
+    /// Waits for the room that the current connection has for itself. `None`: there is no such connection.
+    pub(super) async fn own_room() -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&Connection::current()?.own_room).acquire_owned().await.ok()
     }
 
     /// Serves it, until that is over or its memory is needed: then `None`.
