@@ -5,13 +5,20 @@ export CARGO_TARGET_DIR
 
 BINARIES := tinykv tinykv-server tinyscheduler-server
 
-.PHONY: default dev test lint ci clean project1 project2 project2aa project2ab project2ac project2a project2b project2c \
+.PHONY: default dist dev test lint ci clean project1 project2 project2aa project2ab project2ac project2a project2b project2c \
 	project3 project3a project3b project3c project4 project4a project4b project4c
 
 default:
 	cargo build --release -p tinykv
 	@mkdir -p bin
 	@for binary in $(BINARIES); do install -m 755 "$(CARGO_TARGET_DIR)/release/$$binary" bin/; done
+	@echo "built: $(BINARIES:%=bin/%)"
+
+# The same with link-time optimisation, which takes longer: one program that goes by the name it is started with.
+dist:
+	cargo build --profile dist -p tinykv --bin tinykv
+	@mkdir -p bin
+	@for binary in $(BINARIES); do install -m 755 "$(CARGO_TARGET_DIR)/dist/tinykv" bin/$$binary; done
 	@echo "built: $(BINARIES:%=bin/%)"
 
 # A whole cluster in one process; stop it with Ctrl-C.
