@@ -53,6 +53,7 @@ mod waiting;
 
 pub use config::Config;
 pub use error::{StartError, StopCause};
+pub use memory_quota::{limit_resident, resident_bytes};
 pub use server::{Ready, Roles, Server};
 
 /// The version that this server reports to TiKV clients: the one whose interfaces it has.

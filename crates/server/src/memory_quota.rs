@@ -7,6 +7,7 @@
 mod budget;
 mod leaving;
 mod requests;
+mod resident;
 
 use std::{
     collections::BTreeMap,
@@ -22,6 +23,8 @@ use budget::Budget;
 use leaving::Leaving;
 pub(crate) use leaving::{Connection, Watched};
 pub(crate) use requests::entering;
+pub(crate) use resident::has_room_for_regions;
+pub use resident::{limit_resident, resident_bytes};
 
 /// Answers of fewer bytes are not counted.
 const SMALL: usize = 16 << 10;

@@ -10,6 +10,9 @@ const PROGRAM: ByteSize = ByteSize::mib(72);
 /// The largest request while it is carried out: as it came, as changes, and as an entry of the log.
 const REQUEST: ByteSize = ByteSize(3 * limits::ENTRY_BYTES_MAX as u64);
 
+/// What the allocator keeps for all threads in pages that are partly used, whatever the limit.
+const THREAD_PAGES: ByteSize = ByteSize::mib(16);
+
 /// Larger tables than these would not make anything faster either.
 const TABLE_MAX: ByteSize = ByteSize::mib(64);
 
@@ -28,14 +31,20 @@ const ANSWERS_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
 
 impl MemorySettings {
-    /// Bytes of the engine's cache of blocks; with the one of rows and with requests 6/16 of what is shared.
+    /// Bytes of the engine's cache of blocks.
     pub(crate) fn block_cache(&self) -> ByteSize {
-        ByteSize(self.sixteenths(6).0 - self.row_cache().0 - self.requests().0)
+        ByteSize(self.caches().0 - self.row_cache().0)
     }
 
     /// Bytes of keys and values that were read lately.
     pub(crate) fn row_cache(&self) -> ByteSize {
-        self.sixteenths(3).min(ROW_CACHE_MAX)
+        self.caches().share(1, 2).min(ROW_CACHE_MAX)
+    }
+
+    /// Bytes of both caches: what requests and the allocator leave of 6/16.
+    fn caches(&self) -> ByteSize {
+        let others = 2 * self.requests().0 + THREAD_PAGES.0;
+        ByteSize(self.sixteenths(6).0.saturating_sub(others)).max(self.sixteenths(3).share(1, 2))
     }
 
     /// Bytes of the engine's memtables at most.
@@ -43,7 +52,8 @@ impl MemorySettings {
         self.sixteenths(3)
     }
 
-    /// Bytes of large requests, from before they are read until they are answered. One of any size may come.
+    /// Bytes of large requests, from before they are read until they are answered. One of any size may come. As much again
+    /// is set aside for their decoded form.
     pub(crate) fn requests(&self) -> ByteSize {
         self.sixteenths(1).min(REQUESTS_MAX)
     }
@@ -110,7 +120,7 @@ mod tests {
                 memory.block_cache(),
                 memory.row_cache(),
                 memory.memtables(),
-                memory.requests(),
+                ByteSize(2 * memory.requests().0),
                 memory.answers(),
                 memory.raft_log(),
                 memory.writes(),
@@ -124,6 +134,6 @@ mod tests {
             assert!(shares.iter().all(|share| 4 << 20 <= share.0), "{shares:?} of {mib} MiB");
         }
         let small = MemorySettings { limit: ByteSize::mib(48) };
-        assert_eq!((small.block_cache(), small.answers()), (ByteSize::mib(2), ANSWERS_MIN));
+        assert_eq!((small.block_cache(), small.answers()), (ByteSize(768 << 10), ANSWERS_MIN));
     }
 }

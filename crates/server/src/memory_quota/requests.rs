@@ -11,7 +11,7 @@ use std::sync::Arc;
 use proto::{Backlog, Entering, Need, Room};
 use types::limits;
 
-use super::{Connection, MemoryQuota};
+use super::{Connection, MemoryQuota, resident};
 
 /// Has requests wait for their part of `bytes_max`, and for as much again in decoded form. Unary calls that wait may take
 /// `backlog_bytes`.
@@ -53,6 +53,7 @@ impl Quotas {
     async fn large(&self, [together, alone]: &[MemoryQuota; 2], bytes: usize) -> Room {
         let quota = if bytes <= self.bytes_max / 4 { together } else { alone };
         let room = quota.reserve(bytes, &self.answers).await;
+        resident::pace(bytes).await;
         // To read it, and to do what it says, takes long.
         runtime::aside::turn().await;
         Box::new(room)

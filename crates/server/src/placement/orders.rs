@@ -116,6 +116,12 @@ pub(crate) async fn split_children(
     keys: Vec<Bytes>,
 ) -> Result<Vec<SplitChild>> {
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
+    if !crate::memory_quota::has_room_for_regions(keys.len()) {
+        let message = format!(
+            "there is no memory for {count} more regions: raise memory.limit or add stores"
+        );
+        return Err(PlacementError::new(Code::ServerIsBusy, message));
+    }
     let ids = placement.ask_batch_split(region, count).await?;
     if ids.len() != keys.len() {
         let message = format!("{count} new regions have {} ids", ids.len());

@@ -138,7 +138,7 @@ impl KvService {
             (ApiMode::V2, _) => return Ok(false),
             // The first write may have gone to another store.
             (ApiMode::V1, None) => {
-                self.placement().cluster_state().await.map_err(no_scheduler)?.key_mode
+                self.placement().cluster_state().await.map_err(postponed)?.key_mode
             }
             (_, held) => held,
         };
@@ -158,13 +158,12 @@ impl KvService {
             let reason = format!("a region is cut at {SPLIT_REGIONS_MAX} keys at most at once");
             return Err(Error::InvalidRequest(reason));
         }
-        let children =
-            split_children(self.placement(), &region, keys).await.map_err(no_scheduler)?;
+        let children = split_children(self.placement(), &region, keys).await.map_err(postponed)?;
         self.storage().split(&region, children).await
     }
 }
 
-fn no_scheduler(error: PlacementError) -> RegionError {
-    let reason = format!("a split needs the scheduler: {error}");
+fn postponed(error: PlacementError) -> RegionError {
+    let reason = format!("the region can't be split now: {error}");
     RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }
 }

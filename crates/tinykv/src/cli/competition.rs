@@ -113,7 +113,7 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
         put_p50_ms: at(0.5),
         put_p99_ms: at(0.99),
         regions,
-        resident_bytes: super::process::resident_bytes().unwrap_or(0),
+        resident_bytes: server::resident_bytes().unwrap_or(0),
     };
     cluster.shutdown().await?;
     Ok(report)

@@ -226,7 +226,7 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
             addresses: &addresses,
             scheme: if config.security.ca_path.as_os_str().is_empty() { "http" } else { "https" },
             memory_limit: config.memory.limit.bytes(),
-            memory_used: resident_bytes(),
+            memory_used: server::resident_bytes(),
             elapsed,
         };
         launch.say(&banner.to_string());
@@ -374,13 +374,6 @@ fn judge_file_limit(before: Option<u64>, after: Option<u64>) -> Result<Option<Pr
         return Err(CliError::new(Code::LowFileLimit, message));
     }
     Ok(Some(Problem { code: Code::LowFileLimit, origin: None, message, remedy: None }))
-}
-
-/// Bytes of this process that lie in memory, if the system tells.
-pub(super) fn resident_bytes() -> Option<u64> {
-    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: u64 = statm.split_ascii_whitespace().nth(1)?.parse().ok()?;
-    pages.checked_mul(u64::try_from(rustix::param::page_size()).ok()?)
 }
 
 /// The signals that stop a process.

@@ -6,9 +6,7 @@
 use std::{convert::Infallible, sync::OnceLock, time::Duration};
 
 use rustix::thread::disable_transparent_huge_pages;
-use server::config::ByteSize;
-
-use super::resident_bytes;
+use server::{config::ByteSize, resident_bytes};
 
 /// With a limit below this memory is always short.
 const SMALL: ByteSize = ByteSize::mib(512);
@@ -25,6 +23,7 @@ pub fn when_memory_is_short(tell: fn(bool)) {
 
 /// Watches the memory of this process, whose stores may take `limit`.
 pub(super) async fn watch(limit: ByteSize) -> Infallible {
+    server::limit_resident(limit);
     let Some(tell) = ALLOCATOR.get() else { return std::future::pending().await };
     if limit < SMALL {
         // Of a huge page nothing goes back while a part of it is in use. Systems that don't know the call keep them.
