@@ -24,6 +24,9 @@ const ROW_CACHE_MAX: ByteSize = ByteSize::mib(64);
 const RAFT_LOG_MAX: ByteSize = ByteSize::mib(32);
 const REQUESTS_MAX: ByteSize = ByteSize::mib(64);
 
+/// What the cache of rows leaves to that of blocks, unless that is more than half.
+const BLOCK_CACHE_KEPT: ByteSize = ByteSize::mib(8);
+
 /// Whatever can be stored can be read, also where there is little memory.
 const ANSWERS_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 
@@ -36,9 +39,11 @@ impl MemorySettings {
         ByteSize(self.caches().0 - self.row_cache().0)
     }
 
-    /// Bytes of keys and values that were read lately.
+    /// Bytes of keys and values that were read lately. They come first: the page cache has blocks, too.
     pub(crate) fn row_cache(&self) -> ByteSize {
-        self.caches().share(1, 2).min(ROW_CACHE_MAX)
+        let caches = self.caches();
+        let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_KEPT.0));
+        beside_blocks.max(caches.share(1, 2)).min(ROW_CACHE_MAX)
     }
 
     /// Bytes of both caches: what requests and the allocator leave of 6/16.
@@ -133,6 +138,8 @@ mod tests {
             assert!(all <= memory.limit.0, "{all} bytes of {mib} MiB");
             assert!(shares.iter().all(|share| 4 << 20 <= share.0), "{shares:?} of {mib} MiB");
         }
+        let of_dev = MemorySettings { limit: ByteSize::mib(512) };
+        assert!(ByteSize::mib(48) <= of_dev.row_cache(), "gets depend on it");
         let small = MemorySettings { limit: ByteSize::mib(48) };
         assert_eq!((small.block_cache(), small.answers()), (ByteSize(768 << 10), ANSWERS_MIN));
     }
