@@ -130,8 +130,8 @@ async fn open_engine(
     let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };
     let memtable_bytes = memtable_bytes(config.memory.memtables().0, capacity);
     let options = engine::Options {
-        cache_bytes: config.memory.block_cache().0,
-        row_cache_bytes: config.memory.row_cache().0,
+        cache_bytes: config.memory.block_cache(config.node.stores).0,
+        row_cache_bytes: config.memory.row_cache(config.node.stores).0,
         memtable_bytes,
         // As much is in the trees of writes that wait for each other.
         memtables_bytes: config.memory.memtables().0 / 2,

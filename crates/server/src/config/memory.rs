@@ -34,22 +34,26 @@ const ANSWERS_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
 
 impl MemorySettings {
-    /// Bytes of the engine's cache of blocks.
-    pub(crate) fn block_cache(&self) -> ByteSize {
-        ByteSize(self.caches().0 - self.row_cache().0)
+    /// Bytes of the engine's cache of blocks, in a process with so many `stores` of this limit.
+    pub(crate) fn block_cache(&self, stores: usize) -> ByteSize {
+        ByteSize(self.caches(stores).0 - self.row_cache(stores).0)
     }
 
     /// Bytes of keys and values that were read lately. They come first: the page cache has blocks, too.
-    pub(crate) fn row_cache(&self) -> ByteSize {
-        let caches = self.caches();
+    pub(crate) fn row_cache(&self, stores: usize) -> ByteSize {
+        let caches = self.caches(stores);
         let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_KEPT.0));
         beside_blocks.max(caches.share(1, 2)).min(ROW_CACHE_MAX)
     }
 
-    /// Bytes of both caches: what requests and the allocator leave of 6/16.
-    fn caches(&self) -> ByteSize {
-        let others = 2 * self.requests().0 + THREAD_PAGES.0;
-        ByteSize(self.sixteenths(6).0.saturating_sub(others)).max(self.sixteenths(3).share(1, 2))
+    /// Bytes of both caches: what requests and the allocator leave of 6/16. Stores of one process divide its caches, because
+    /// the program and the allocator are there only once.
+    fn caches(&self, stores: usize) -> ByteSize {
+        let stores = stores.max(1) as u64;
+        let process = MemorySettings { limit: ByteSize(self.limit.0 * stores) };
+        let others = 2 * stores * self.requests().0 + THREAD_PAGES.0;
+        let left = ByteSize(process.sixteenths(6).0.saturating_sub(others));
+        left.max(process.sixteenths(3).share(1, 2)).share(1, stores)
     }
 
     /// Bytes of the engine's memtables at most.
@@ -119,11 +123,11 @@ mod tests {
 
     #[test]
     fn the_program_and_all_that_grows_fit_into_the_limit() {
-        for mib in [256, 1024, 8192] {
-            let memory = MemorySettings { limit: ByteSize::mib(mib) };
+        for (mib, stores) in [(256, 1), (1024, 1), (8192, 1), (512, 3), (1024, 3), (8192, 5)] {
+            let memory = MemorySettings { limit: ByteSize::mib(mib).share(1, stores as u64) };
             let shares = [
-                memory.block_cache(),
-                memory.row_cache(),
+                memory.block_cache(stores),
+                memory.row_cache(stores),
                 memory.memtables(),
                 ByteSize(2 * memory.requests().0),
                 memory.answers(),
@@ -131,16 +135,18 @@ mod tests {
                 memory.writes(),
                 memory.messages(),
             ];
-            let all = PROGRAM.0
-                + REQUEST.0
-                + memory.merging()
-                + shares.iter().map(|share| share.0).sum::<u64>();
-            assert!(all <= memory.limit.0, "{all} bytes of {mib} MiB");
-            assert!(shares.iter().all(|share| 4 << 20 <= share.0), "{shares:?} of {mib} MiB");
+            let store =
+                REQUEST.0 + memory.merging() + shares.iter().map(|share| share.0).sum::<u64>();
+            let all = PROGRAM.0 + stores as u64 * store;
+            assert!(all <= mib << 20, "{all} bytes of {mib} MiB");
+            let least = ByteSize::mib(4).share(1, stores as u64);
+            assert!(shares.iter().all(|share| least <= *share), "{shares:?} of {mib} MiB");
         }
         let of_dev = MemorySettings { limit: ByteSize::mib(512) };
-        assert!(ByteSize::mib(48) <= of_dev.row_cache(), "gets depend on it");
+        assert!(ByteSize::mib(48) <= of_dev.row_cache(1), "gets depend on it");
+        let one_of_three = MemorySettings { limit: of_dev.limit.share(1, 3) };
+        assert!(ByteSize::mib(16) <= one_of_three.row_cache(3));
         let small = MemorySettings { limit: ByteSize::mib(48) };
-        assert_eq!((small.block_cache(), small.answers()), (ByteSize(768 << 10), ANSWERS_MIN));
+        assert_eq!((small.block_cache(1), small.answers()), (ByteSize(768 << 10), ANSWERS_MIN));
     }
 }
