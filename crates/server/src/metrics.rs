@@ -346,7 +346,7 @@ impl ProcessUsage {
         let ticks = field(14) + field(15);
         ProcessUsage {
             cpu: Duration::from_millis(ticks * 1000 / ticks_per_second.max(1)),
-            resident_bytes: field(24) * rustix::param::page_size() as u64,
+            resident_bytes: crate::resident_bytes().unwrap_or(0),
             open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
         }
     }
