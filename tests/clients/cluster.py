@@ -13,15 +13,22 @@ READY_WITHIN_S = 60
 # Below the ports that the kernel gives to outgoing connections, so that nobody takes one while its process is down.
 PORTS = range(20_000, 32_000)
 
+# A UDP socket with the same number reserves each port until the script ends, also against scripts that run beside it.
+reservations = []
+
 
 def free_address():
     while True:
         port = random.choice(PORTS)
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
         with socket.socket() as probe:
             try:
+                reservation.bind(("127.0.0.1", port))
                 probe.bind(("127.0.0.1", port))
             except OSError:
+                reservation.close()
                 continue
+        reservations.append(reservation)
         return f"127.0.0.1:{port}"
 
 

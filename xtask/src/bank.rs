@@ -9,7 +9,7 @@ use std::{fs, path::Path, time::Duration};
 use crate::{
     clients::{encrypted, run_script},
     programs::{self, BUILD_LIMIT, Engine},
-    run::{Executed, cache, capture, limited, stream},
+    run::{Executed, cache, capture, limited, side_by_side, stream},
 };
 
 const VERSION_LIMIT: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ const CLIENTS: [Client; 2] = [
 /// Runs all that this machine has the languages for, against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::product(root, Engine::Default)?;
-    let (mut checks, mut missing) = (0, Vec::new());
+    let (mut programs, mut missing) = (Vec::new(), Vec::new());
     for Client { name, tool: [tool, version], build } in CLIENTS {
         if capture(limited(VERSION_LIMIT, tool).arg(version)).is_err() {
             missing.push(format!("there is no {tool} for {name}"));
@@ -42,10 +42,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         }
         let folder = cache("clients")?.join(format!("bank-{name}"));
         fs::create_dir_all(&folder)?;
-        let program = build(&root.join("tests/clients"), &folder)?;
-        checks += encrypted(root, &binary, &program, ENCRYPTED)?;
-        checks += run_script(root, "bank.py", &binary, &program)?;
+        programs.push((name, build(&root.join("tests/clients"), &folder)?));
     }
+    let checks = side_by_side(&programs, |program| {
+        let with_tls = encrypted(root, &binary, program, ENCRYPTED)?;
+        Ok(with_tls + run_script(root, "bank.py", &binary, program)?)
+    })?;
     let skipped = (!missing.is_empty()).then(|| missing.join(", "));
     Ok(Executed { skipped, ..Executed::new(checks, "transfers and other checks") })
 }

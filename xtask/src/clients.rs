@@ -16,6 +16,7 @@ use std::{
     fs,
     iter::once,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
@@ -25,7 +26,7 @@ use serde::Deserialize;
 use crate::{
     cluster::Cluster,
     programs::{self, BUILD_LIMIT, Engine},
-    run::{Executed, cache, capture, cargo, limited, stream, tests_passed},
+    run::{Executed, cache, capture, cargo, limited, side_by_side, stream, tests_passed},
 };
 
 const SURREALDB: (&str, &str) = ("surrealdb-tikv-client", "0.5.0");
@@ -77,10 +78,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let (script, package) = WITH_TLS;
     let encrypted = encrypted(root, &binary, &program, 0)?
         + encrypted(root, &binary, &command(script, package)?, 0)?;
-    let mut losses = run_script(root, "schedulers.py", &binary, &program)?;
-    for (script, package, _) in SCRIPTS.iter().filter(|(.., settings)| settings.is_empty()) {
-        losses += run_script(root, "schedulers.py", &binary, &command(script, package)?)?;
+    let mut programs = vec![(SURREALDB.0, program)];
+    for &(script, package, _) in SCRIPTS.iter().filter(|(.., settings)| settings.is_empty()) {
+        programs.push((script, command(script, package)?.into()));
     }
+    let losses =
+        side_by_side(&programs, |program| run_script(root, "schedulers.py", &binary, program))?;
     Ok(Executed::new(
         surrealdb + python + encrypted + losses,
         format!(
@@ -98,7 +101,10 @@ pub(crate) fn run_script(
     binary: &Path,
     arguments: &[impl AsRef<OsStr>],
 ) -> anyhow::Result<u64> {
-    let scratch = cache("clients")?.join("scratch").join(name);
+    // One script may run for several clients at a time.
+    static RUNS: AtomicU32 = AtomicU32::new(0);
+    let folder = format!("{name}-{}", RUNS.fetch_add(1, Ordering::Relaxed));
+    let scratch = cache("clients")?.join("scratch").join(folder);
     let _ = fs::remove_dir_all(&scratch);
     let mut command = limited(RUN_LIMIT, interpreter()?);
     command.env("PYTHONDONTWRITEBYTECODE", "1").arg(root.join("tests/clients").join(name));
@@ -124,35 +130,41 @@ pub(crate) fn s3(root: &Path) -> anyhow::Result<Executed> {
 }
 
 /// The whole suite, against one store, and against three with many regions.
-///
-/// It goes there in two parts, as its authors run it. Its transactions meet regions that split all the time. Its raw scans
-/// backwards are only right within one region, on any server; so nothing splits any more when the raw tests run, and the
-/// regions stay that transactions have made.
 fn surrealdb(binary: &Path, cache: &Path) -> anyhow::Result<u64> {
-    let suite = Suite { source: crate_source(cache, SURREALDB.0, SURREALDB.1)?, cache };
+    let suite = Suite { source: crate_source(cache, SURREALDB.0, SURREALDB.1)?, binary, cache };
     stream(suite.command(BUILD_LIMIT).arg("--no-run"))?;
-
-    let data = cache.join("data");
-    let cluster = Cluster::start(binary, &data, &["storage.api=v2"])?;
-    let alone = suite.run(&cluster, "", 0)?;
-    drop(cluster);
-    let mut cluster = Cluster::start(binary, &data, &MANY_REGIONS)?;
-    let transactions = suite.run(&cluster, "txn_", REGIONS_MIN)?;
-    cluster.restart(binary, &MANY_REGIONS[..2])?;
-    let raw = suite.run(&cluster, "raw_", REGIONS_MIN)?;
-    for passed in [alone, transactions + raw] {
+    let runs: [(_, fn(_) -> _); 2] =
+        [("one store", Suite::on_one_store), ("many regions", Suite::on_many_regions)];
+    side_by_side(&runs, |run| {
+        let passed = run(&suite)?;
         ensure!(passed == SURREALDB_TESTS, "{passed} of {SURREALDB_TESTS} tests ran");
-    }
-    Ok(alone + transactions + raw)
+        Ok(passed)
+    })
 }
 
 /// The integration tests of the crate.
 struct Suite<'a> {
     source: PathBuf,
+    binary: &'a Path,
     cache: &'a Path,
 }
 
 impl Suite<'_> {
+    fn on_one_store(&self) -> anyhow::Result<u64> {
+        let data = self.cache.join("one-store");
+        self.run(&Cluster::start(self.binary, &data, &["storage.api=v2"])?, "", 0)
+    }
+
+    /// Runs in two parts, as the suite's authors run it. Its transactions meet regions that split all the time. Its reverse raw
+    /// scans are only right within one region, on any server, so splitting stops before the raw tests.
+    fn on_many_regions(&self) -> anyhow::Result<u64> {
+        let data = self.cache.join("many-regions");
+        let mut cluster = Cluster::start(self.binary, &data, &MANY_REGIONS)?;
+        let transactions = self.run(&cluster, "txn_", REGIONS_MIN)?;
+        cluster.restart(self.binary, &MANY_REGIONS[..2])?;
+        Ok(transactions + self.run(&cluster, "raw_", REGIONS_MIN)?)
+    }
+
     fn command(&self, limit: Duration) -> std::process::Command {
         let mut command = cargo(&self.source, limit);
         command.args(["test", "--locked", "--features", "integration-tests"]);

@@ -1,10 +1,12 @@
 //! Running commands: what they print is passed on and kept, they end in bounded time, and they are counted.
 
 use std::{
+    cell::Cell,
     fmt, fs,
     io::{BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
+    thread,
     time::Duration,
 };
 
@@ -79,10 +81,36 @@ pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
     command
 }
 
+thread_local! {
+    /// The job of [`side_by_side`] that this thread runs.
+    static JOB: Cell<Option<&'static str>> = const { Cell::new(None) };
+}
+
+/// Runs named jobs at the same time and adds up their counts. This pays for jobs that mostly wait, for a disk or for the next
+/// fault. A job's name marks its output and its error.
+///
+/// # Errors
+/// The error of the first job that failed, after all have ended, so that no process is left behind.
+pub(crate) fn side_by_side<T: Sync>(
+    jobs: &[(&'static str, T)],
+    run: impl Fn(&T) -> anyhow::Result<u64> + Sync,
+) -> anyhow::Result<u64> {
+    let run_named = |name, job| {
+        JOB.set(Some(name));
+        run(job).context(name)
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            jobs.iter().map(|(name, job)| scope.spawn(move || run_named(*name, job))).collect();
+        threads.into_iter().map(|job| job.join().unwrap_or_else(|_| bail!("a job panicked"))).sum()
+    })
+}
+
 /// Runs the command. Passes on what it prints, and returns what it wrote to its standard output.
 pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
     let name = describe(command);
-    println!("$ {name}");
+    let job = JOB.get().map(|job| format!("[{job}] ")).unwrap_or_default();
+    println!("{job}$ {name}");
     let mut child =
         command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot run: {name}"))?;
     let stdout = child.stdout.take().context("standard output is piped")?;
@@ -90,7 +118,7 @@ pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
     for line in BufReader::new(stdout).split(b'\n') {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
-        println!("{line}");
+        println!("{job}{line}");
         text.push_str(&line);
         text.push('\n');
     }
@@ -162,6 +190,17 @@ mod tests {
         assert_eq!(tests_passed(output).unwrap(), 42);
         assert_eq!(tests_passed("").unwrap(), 0);
         assert!(tests_passed("test result: FAILED. 1 passed; 1 failed; 0 ignored\n").is_err());
+    }
+
+    #[test]
+    fn jobs_run_at_the_same_time_and_a_failure_names_its_job() {
+        let both = std::sync::Barrier::new(2);
+        let parse = |text: &&str| {
+            both.wait();
+            Ok(text.parse()?)
+        };
+        assert_eq!(side_by_side(&[("a", "2"), ("b", "3")], parse).unwrap(), 5);
+        assert_eq!(side_by_side(&[("a", "2"), ("b", "x")], parse).unwrap_err().to_string(), "b");
     }
 
     #[test]

@@ -126,10 +126,10 @@ pub(crate) const STEPS: &[Step] = &[
         let schedulers = faults::schedulers(root, Harness::Tested, SCHEDULER_LOSSES, LOSS_EVERY)?;
         Ok(Executed { what: format!("{}; {schedulers}", stores.what), ..stores })
     }),
-    Step::always("clients", "TiKV clients by other people", 6, clients::run),
+    Step::always("clients", "TiKV clients by other people", 4, clients::run),
     Step::always("s3", "backups in an object store", 1, clients::s3),
     Step::always("juicefs", "a file system on stores that are killed", 2, clients::juicefs),
-    Step::always("bank", "Go and Java clients on a cluster whose nodes are killed", 4, bank::run),
+    Step::always("bank", "Go and Java clients on a cluster whose nodes are killed", 2, bank::run),
     Step::long("mutants", "known bugs of Raft that the simulator must see", 5, GROUPS, |root| {
         simulator::mutants(root, World::Group, None)
     }),
