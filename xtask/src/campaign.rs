@@ -13,6 +13,7 @@ use serde::Deserialize;
 use crate::{
     bank, checks, clients,
     faults::{self, Scenario},
+    package::trial,
     programs::{self, BUILD_LIMIT, Engine, Harness},
     run::{Executed, limited, now, stream},
     simulator::{self, Seeds, World},
@@ -79,9 +80,11 @@ const PROOFS: &[Proof] = &[
         run: |root, _| simulator::mutants(root, World::Stores, None),
     },
     Proof { name: "large", whole: 1, minutes: 6, run: |root, _| simulator::schedulers(root) },
-    Proof { name: "clients", whole: 1, minutes: 6, run: |root, _| clients::run(root) },
+    Proof { name: "package", whole: 1, minutes: 1, run: |root, _| trial::run(root) },
+    Proof { name: "clients", whole: 1, minutes: 4, run: |root, _| clients::run(root) },
+    Proof { name: "s3", whole: 1, minutes: 1, run: |root, _| clients::s3(root) },
     Proof { name: "juicefs", whole: 1, minutes: 2, run: |root, _| clients::juicefs(root) },
-    Proof { name: "bank", whole: 1, minutes: 4, run: |root, _| bank::run(root) },
+    Proof { name: "bank", whole: 1, minutes: 2, run: |root, _| bank::run(root) },
     Proof {
         name: "kill",
         whole: 200,
