@@ -1,4 +1,4 @@
-//! A cluster in one process, for other people's clients.
+//! A cluster in one process, for clients and workloads.
 
 use std::{
     fs,
@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 
 use crate::run::now;
@@ -68,6 +69,14 @@ impl Cluster {
         fs::remove_file(self.folder.join(READY_FILE))?;
         self.child = spawn(binary, &self.folder, settings)?;
         self.ready()
+    }
+
+    /// Asks it to shut down, and waits until it has.
+    pub(crate) fn stop(mut self) -> anyhow::Result<()> {
+        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
+        let status = self.child.wait()?;
+        ensure!(status.success(), "tinykv dev ended: {status}\n{}", self.log());
+        Ok(())
     }
 
     fn ready(&mut self) -> anyhow::Result<()> {

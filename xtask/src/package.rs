@@ -4,6 +4,7 @@
 //! that it is installed to. Equal binaries of one commit give equal packages.
 
 mod needs;
+mod optimised;
 pub(crate) mod trial;
 
 use std::{
@@ -19,8 +20,8 @@ use clap::Args;
 use self::needs::Needs;
 use crate::{
     clients::{copy_dir, interpreter},
-    programs::{BUILD_LIMIT, Engine, product, target_dir},
-    run::{capture, cargo, limited, stream},
+    programs::{Engine, product, target_dir},
+    run::{capture, limited},
 };
 
 /// Arguments of `cargo xtask package`.
@@ -33,13 +34,14 @@ pub(crate) struct PackageArgs {
     /// cargo-zigbuild (`pip install cargo-zigbuild ziglang`).
     #[arg(long, conflicts_with = "binaries")]
     portable: bool,
+    /// Record a profile under load first, and optimise for it. Builds twice, and needs llvm-profdata (`rustup component add
+    /// llvm-tools`).
+    #[arg(long, requires = "portable")]
+    pgo: bool,
     /// Where the packages go [default: `packages` in cargo's target folder].
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
-
-/// The oldest C library that the compiler's own libraries run on.
-const OLDEST_GLIBC: &str = "2.17";
 
 /// How long a tool may take that packs files.
 const LIMIT: Duration = Duration::from_secs(5 * 60);
@@ -48,7 +50,8 @@ const LIMIT: Duration = Duration::from_secs(5 * 60);
 pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
     let binary = match &args.binaries {
         Some(folder) => folder.join("tinykv"),
-        None if args.portable => portable(root)?,
+        None if args.pgo => optimised::portable_with_pgo(root)?,
+        None if args.portable => optimised::portable(root)?,
         None => product(root, Engine::Default)?,
     };
     let out = match &args.out {
@@ -58,15 +61,6 @@ pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
     let Packages { deb, archive, wheel } = pack(root, &binary, &out)?;
     println!("{}\n{}\n{}", deb.display(), archive.display(), wheel.display());
     Ok(())
-}
-
-fn portable(root: &Path) -> anyhow::Result<PathBuf> {
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let mut command = cargo(root, BUILD_LIMIT);
-    command.args(["zigbuild", "--profile=dist", "-p", "tinykv", "--bin", "tinykv", "--target"]);
-    stream(command.arg(format!("{target}.{OLDEST_GLIBC}")))
-        .context("this needs cargo-zigbuild and zig: pip install cargo-zigbuild ziglang")?;
-    Ok(target_dir(root)?.join(target).join("dist/tinykv"))
 }
 
 /// The packages of one binary.

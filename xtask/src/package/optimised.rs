@@ -1,0 +1,147 @@
+//! The program for publishing: link-time optimisation, an old C library, and optionally profile-guided optimisation (PGO).
+//!
+//! For PGO an instrumented build serves a mix of workloads and counts its branches. The compiler then lays out and inlines the
+//! final build by those counts. The profile is recorded for each build, because it only matches the sources that it was taken from.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context;
+
+use crate::{
+    cluster::Cluster,
+    programs::{BUILD_LIMIT, target_dir},
+    run::{capture, cargo, limited, stream},
+};
+
+/// The oldest C library that the compiler's own libraries run on.
+const OLDEST_GLIBC: &str = "2.17";
+
+/// Arguments of `tinykv bench`. Code that none of them reaches is optimised for size, so each common kind of request is here.
+const WORKLOADS: [&str; 13] = [
+    "raw-get",
+    "raw-get --no-load --clients 256 --batch 16",
+    "raw-scan --no-load",
+    "raw-put",
+    "raw-put --clients 256 --batch 16",
+    "txn-read",
+    "txn-write --clients 256 --batch 16",
+    "txn-mixed --keys-per-txn 2 --across-regions 2 --two-phase",
+    "tpcb --pessimistic",
+    "ycsb-e --over txn",
+    "sql-point",
+    "sql-index",
+    "sql-aggregates",
+];
+
+/// How long a workload or a tool may take.
+const LIMIT: Duration = Duration::from_mins(5);
+
+/// Builds the program, and returns where it is.
+pub(super) fn portable(root: &Path) -> anyhow::Result<PathBuf> {
+    compile(root, &[])
+}
+
+/// The same with PGO.
+pub(super) fn portable_with_pgo(root: &Path) -> anyhow::Result<PathBuf> {
+    let profile = record_profile(root)?;
+    compile(root, &[&format!("-Cprofile-use={}", profile.display())])
+}
+
+/// Builds the program with more `flags` for the compiler.
+///
+/// Both builds of PGO must go through here. A plain `cargo build` gives symbols other names, and the compiler silently ignores
+/// the counts of a name that it does not know.
+fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
+    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    let mut command = cargo(root, BUILD_LIMIT);
+    command.args(["zigbuild", "--profile=dist", "-p", "tinykv", "--bin", "tinykv", "--target"]);
+    command.arg(format!("{target}.{OLDEST_GLIBC}"));
+    // RUSTFLAGS would replace the flags of `.cargo/config.toml`; this adds to them.
+    let flags = serde_json::to_string(flags)?;
+    command.arg("--config").arg(format!("target.{target}.rustflags={flags}"));
+    stream(&mut command)
+        .context("this needs cargo-zigbuild and zig: pip install cargo-zigbuild ziglang")?;
+    Ok(target_dir(root)?.join(target).join("dist/tinykv"))
+}
+
+/// Runs the workloads on an instrumented build, in plain text and with TLS. Returns the file with its counts.
+fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
+    let profdata = llvm_profdata(root)?;
+    let folder = target_dir(root)?.join("pgo");
+    // Counts of an earlier run would be added to those of this one.
+    let _ = fs::remove_dir_all(&folder);
+    let (counts, profile) = (folder.join("counts"), folder.join("tinykv.profdata"));
+    // zig cannot link the profiler's runtime, and this build never leaves the machine.
+    let binary =
+        compile(root, &[&format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc"])?;
+
+    let cluster = folder.join("cluster");
+    run_workloads(&binary, &cluster, &[])?;
+    run_workloads(&binary, &cluster, &tls_settings(&binary, &folder.join("tls"))?)?;
+    capture(limited(LIMIT, profdata).args(["merge", "--output"]).arg(&profile).arg(counts))?;
+    Ok(profile)
+}
+
+/// Runs every workload on a new cluster of three stores. The cluster and its clients both get the `security` settings.
+fn run_workloads(binary: &Path, folder: &Path, security: &[String]) -> anyhow::Result<()> {
+    let mut settings = vec!["storage.api=v2", "node.stores=3", "memory.limit=2GiB"];
+    settings.extend(security.iter().map(String::as_str));
+    let cluster = Cluster::start(binary, folder, &settings)?;
+    for workload in WORKLOADS {
+        let mut command = limited(LIMIT, binary);
+        command.args(["-e", &cluster.scheduler, "bench"]).args(workload.split(' '));
+        command.args(security.iter().flat_map(|setting| ["--config", setting]));
+        stream(command.args(["--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
+    }
+    // A process writes its counts when it exits.
+    cluster.stop()
+}
+
+/// Issues a certificate for this machine into `folder`. Returns the settings that name it.
+fn tls_settings(binary: &Path, folder: &Path) -> anyhow::Result<[String; 3]> {
+    for arguments in ["ca", "issue --name node --role peer --host 127.0.0.1"] {
+        let mut command = limited(LIMIT, binary);
+        capture(command.arg("cert").args(arguments.split(' ')).arg("--dir").arg(folder))?;
+    }
+    let files = [("ca", "ca.pem"), ("cert", "node.pem"), ("key", "node-key.pem")];
+    Ok(files.map(|(what, file)| format!("security.{what}-path={}", folder.join(file).display())))
+}
+
+/// The toolchain's own llvm-profdata, or else the one on the path. Only that of the compiler's LLVM reads its counts.
+fn llvm_profdata(root: &Path) -> anyhow::Result<PathBuf> {
+    let rustc =
+        |arguments: [&str; 2]| capture(limited(LIMIT, "rustc").current_dir(root).args(arguments));
+    let about = rustc(["--version", "--verbose"])?;
+    let wanted = llvm_major(&about).context("rustc names no version of LLVM")?;
+    let own =
+        Path::new(rustc(["--print", "target-libdir"])?.trim()).with_file_name("bin/llvm-profdata");
+    let fits = |program: &PathBuf| {
+        let about = capture(limited(LIMIT, program).arg("--version"));
+        about.is_ok_and(|about| llvm_major(&about) == Some(wanted))
+    };
+    [own, "llvm-profdata".into()].into_iter().find(fits).with_context(|| {
+        format!("this needs llvm-profdata of LLVM {wanted}: rustup component add llvm-tools")
+    })
+}
+
+/// The major version of LLVM in what a program says of itself.
+fn llvm_major(about: &str) -> Option<&str> {
+    let (_, version) = about.split_once("LLVM version")?;
+    version.trim_start_matches([':', ' ']).split('.').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compiler_and_tool_name_their_llvm_differently() {
+        assert_eq!(llvm_major("release: 1.95.0\nLLVM version: 22.1.2\n"), Some("22"));
+        assert_eq!(llvm_major("LLVM (http://llvm.org/):\n  LLVM version 14.0.6\n"), Some("14"));
+        assert_eq!(llvm_major("Unknown command!\n"), None);
+    }
+}
