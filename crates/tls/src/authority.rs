@@ -6,6 +6,7 @@
 use std::{
     fs::{self, OpenOptions},
     io::{self, Write as _},
+    net::{IpAddr, Ipv6Addr},
     ops::Range,
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
@@ -17,13 +18,16 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _,
 };
-use rustls::{CertificateError, pki_types::UnixTime};
+use rustls::{
+    CertificateError,
+    pki_types::{DnsName, UnixTime},
+};
 use time::OffsetDateTime;
 
 use crate::{
     Error,
-    error::of_certificate,
-    files::{provider, roots, verifier},
+    defect::Defect,
+    files::{certificates, provider, roots, verifier},
 };
 
 /// Longest name in a certificate.
@@ -79,13 +83,20 @@ pub fn create(dir: &Path, valid: Range<Duration>) -> Result<PathBuf, Error> {
 /// There is no authority in `dir`, or it is of another program; a name or host that is none; the folder can't be written.
 pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
     check_name(&wanted.name)?;
+    let mut hosts = Vec::new();
+    for host in &wanted.hosts {
+        let host = subject_alt_name(host)?;
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
     let (ca, ca_key) = files_of(dir, CA);
     let pem = fs::read_to_string(&ca_key).map_err(|error| Error::of_file(&ca_key, error))?;
     let ca_key = KeyPair::from_pem(&pem).map_err(|error| Error::of_file(&ca_key, error))?;
     let issuer = Issuer::new(authority_of(&ca_key), ca_key);
 
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unexpected)?;
-    let mut params = CertificateParams::new(wanted.hosts.clone()).map_err(|error| {
+    let mut params = CertificateParams::new(hosts).map_err(|error| {
         Error::new(format!("{} can't be hosts: {error}", wanted.hosts.join(", ")))
     })?;
     params.distinguished_name = name(&wanted.name);
@@ -99,8 +110,8 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
     let signed = params.signed_by(&key, &issuer).map_err(unexpected)?;
 
     // The name of the authority follows from its key. Somebody else's has another one.
-    let verifier =
-        verifier(Arc::new(roots(&ca)?), &provider()).map_err(|why| Error::of_file(&ca, why))?;
+    let roots = Arc::new(roots(&ca, &certificates(&ca)?)?);
+    let verifier = verifier(roots, &provider()).map_err(|why| Error::of_file(&ca, why))?;
     match verifier.verify_client_cert(signed.der(), &[], UnixTime::now()) {
         Ok(_) => {}
         Err(rustls::Error::InvalidCertificate(
@@ -113,7 +124,7 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
         Err(rustls::Error::InvalidCertificate(problem)) => {
             return Err(Error::of_file(
                 &ca,
-                format!("the new certificate {}", of_certificate(&problem)),
+                format!("the new certificate {}", Defect::from_error(&problem)),
             ));
         }
         Err(other) => return Err(Error::of_file(&ca, other)),
@@ -123,6 +134,28 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
     write(&key_file, &key.serialize_pem(), 0o600)?;
     write(&certificate, &signed.pem(), 0o644)?;
     Ok((certificate, key_file))
+}
+
+/// Normalizes a host name, a wildcard name or an IP address. An IPv6 address may have brackets and a zone.
+fn subject_alt_name(host: &str) -> Result<String, Error> {
+    let text = host.trim();
+    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let without_zone = bare.split_once('%').and_then(|(ip, _)| ip.parse::<Ipv6Addr>().ok());
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let why = match without_zone.map(IpAddr::V6).or_else(|| bare.parse().ok()) {
+        Some(ip) if ip.is_unspecified() => {
+            "is a listen address that cannot be dialled: give the address that others dial".to_owned()
+        }
+        Some(ip) => return Ok(ip.to_string()),
+        None if DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok() => {
+            return Ok(name.to_ascii_lowercase());
+        }
+        None => match types::typed::address::host_port_with_tls(text).map(str::parse::<types::typed::Address>) {
+            Ok(Ok(address)) => format!("has a port: give only the host, {}", address.host),
+            _ => "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 or fd00::1".to_owned(),
+        },
+    };
+    Err(Error::new(format!("the host \"{host}\" {why}")))
 }
 
 fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {

@@ -2,8 +2,10 @@
 
 use std::{io, path::Path};
 
-use rustls::{AlertDescription as Alert, CertificateError, pki_types::UnixTime};
+use rustls::{AlertDescription as Alert, pki_types::UnixTime};
 use types::Code;
+
+use crate::{defect::Defect, files::Configs};
 
 /// Why certificates can't be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,10 +31,10 @@ impl Error {
 }
 
 /// What went wrong between two sides, in words that follow the other one's address; with the code behind them. Other errors
-/// stay as they are.
-pub(crate) fn in_words(error: io::Error) -> io::Error {
+/// stay as they are. `own` explains a rejection, because a TLS alert carries no details.
+pub(crate) fn in_words(error: io::Error, own: &Configs) -> io::Error {
     let (code, text) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(cause) => words(cause),
+        Some(cause) => words(cause, own),
         None => return error,
     };
     io::Error::new(error.kind(), format!("{text} [{code}]"))
@@ -46,61 +48,57 @@ pub(crate) fn cut_short() -> io::Error {
     io::Error::new(kind, format!("ended the connection: it may know no TLS [{code}]"))
 }
 
-fn words(error: &rustls::Error) -> (Code, String) {
+/// The error for a dialled server whose certificate has `defect`.
+pub(crate) fn rejected(defect: &Defect) -> io::Error {
+    let text = format!("its certificate {defect} [{}]", Code::CertificateRefused);
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+fn words(error: &rustls::Error, own: &Configs) -> (Code, String) {
     use rustls::Error;
     let text = match error {
         Error::InvalidMessage(_) => return (Code::TlsMismatch, "speaks no TLS".to_owned()),
-        Error::AlertReceived(alert) => match alert {
-            Alert::CertificateRequired => "asks for a certificate, and got none".to_owned(),
-            Alert::UnknownCA => "refuses this certificate: it is of another authority".to_owned(),
-            Alert::CertificateExpired => {
-                "refuses this certificate: it has expired, or the clocks differ".to_owned()
-            }
-            Alert::BadCertificate
-            | Alert::UnsupportedCertificate
-            | Alert::CertificateRevoked
-            | Alert::CertificateUnknown
-            | Alert::AccessDenied => format!("refuses this certificate ({alert:?})"),
-            other => return (Code::TlsMismatch, format!("ended TLS ({other:?})")),
+        Error::AlertReceived(Alert::CertificateRequired) => {
+            "asks for a certificate, and got none".to_owned()
+        }
+        Error::AlertReceived(alert) => match rejection(*alert, own) {
+            Some(why) => format!("refuses this certificate: {why}"),
+            None => return (Code::TlsMismatch, format!("ended TLS ({alert:?})")),
         },
         Error::NoCertificatesPresented => "shows no certificate".to_owned(),
         Error::InvalidCertificate(problem) => {
-            format!("its certificate {}", of_certificate(problem))
+            format!("its certificate {}", Defect::from_error(problem))
         }
         other => return (Code::TlsMismatch, other.to_string()),
     };
     (Code::CertificateRefused, text)
 }
 
-/// What is wrong with a certificate: the sentence goes on behind its name.
-pub(crate) fn of_certificate(problem: &CertificateError) -> String {
-    let days =
-        |from: &UnixTime, to: &UnixTime| to.as_secs().saturating_sub(from.as_secs()) / 86_400;
-    match problem {
-        CertificateError::ExpiredContext { time, not_after } => {
-            format!("expired {} days ago", days(not_after, time))
+/// Why the peer has rejected the certificate in `own`. `None` if the alert is not about a certificate.
+fn rejection(alert: Alert, own: &Configs) -> Option<String> {
+    // The peer may trust other CAs than this process does, so only the peer knows whether the issuer is unknown.
+    let defect = own.chain_defect(UnixTime::now()).filter(|found| *found != Defect::UnknownIssuer);
+    Some(match (alert, defect) {
+        (Alert::UnknownCA, _) => format!("it {}", Defect::UnknownIssuer),
+        (
+            Alert::CertificateExpired,
+            Some(defect @ (Defect::Expired(_) | Defect::NotYetValid(_))),
+        ) => {
+            format!("it {defect}")
         }
-        CertificateError::Expired => "has expired".to_owned(),
-        CertificateError::NotValidYetContext { time, not_before } => {
-            format!("is valid in {} days: do the clocks agree?", days(time, not_before))
-        }
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is of another authority".to_owned()
-        }
-        CertificateError::NotValidForNameContext { expected, presented } => {
-            let hosts: Vec<&str> = presented.iter().map(|name| host(name)).collect();
-            let hosts = if hosts.is_empty() { "no host".to_owned() } else { hosts.join(", ") };
-            format!("is for {hosts}, not for {}", expected.to_str())
-        }
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "is for another purpose: servers need one with the role peer".to_owned()
-        }
-        other => format!("can't be used ({other})"),
-    }
-}
-
-/// The host in `DnsName("a.b")` or `IpAddress(10.0.0.5)`.
-fn host(name: &str) -> &str {
-    let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
-    inside.unwrap_or(name).trim_matches('"')
+        (Alert::CertificateExpired, _) => "it has expired, or the clocks differ".to_owned(),
+        (
+            Alert::BadCertificate
+            | Alert::UnsupportedCertificate
+            | Alert::CertificateRevoked
+            | Alert::CertificateUnknown
+            | Alert::DecryptError
+            | Alert::AccessDenied,
+            defect,
+        ) => match defect {
+            Some(defect) => format!("it {defect}"),
+            None => format!("the peer's log has the reason (TLS alert {alert:?})"),
+        },
+        _ => return None,
+    })
 }

@@ -3,17 +3,27 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    client::Resumption,
+    client::{Resumption, WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer, UnixTime,
+        pem::{self, PemObject},
+    },
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 
-use crate::Error;
+use crate::{
+    Certificate, Error, Kind,
+    certificate::parse,
+    defect::{Defect, RSA_SIGN_BITS_MAX, has_issued, is_self_issued},
+    node::Node,
+    verify::Explaining,
+};
 
 /// What is spoken inside of TLS: gRPC, and HTTP of both versions.
 pub(crate) const HTTP_2: &[u8] = b"h2";
@@ -36,45 +46,167 @@ pub(crate) struct Configs {
     pub(crate) client: Arc<ClientConfig>,
     /// `None`: there is no certificate to show.
     pub(crate) server: Option<Arc<ServerConfig>>,
+    /// The certificate of this process, followed by its intermediates. Empty if there is none.
+    chain: Vec<CertificateDer<'static>>,
+    /// Verifies client certificates.
+    verifier: Arc<dyn ClientCertVerifier>,
+    /// The expiry times of the chain and the CAs. The certificate of this process has the kind `Node`.
+    pub(crate) expiries: Vec<Certificate>,
+}
+
+impl Configs {
+    /// Why a server with the same CA file would reject this process as a client.
+    pub(crate) fn chain_defect(&self, now: UnixTime) -> Option<Defect> {
+        let (leaf, intermediates) = self.chain.split_first()?;
+        match self.verifier.verify_client_cert(leaf, intermediates, now).err()? {
+            rustls::Error::InvalidCertificate(problem) => Some(Defect::from_error(&problem)),
+            other => Some(Defect::Other(other.to_string())),
+        }
+    }
+
+    /// The reasons for which peers would reject this process. `node` is `None` for a client.
+    pub(crate) fn defects(&self, node: Option<&Node>, now: UnixTime) -> Vec<Defect> {
+        // A client's CA file only has to cover the servers.
+        let applies = |defect: &Defect| node.is_some() || *defect != Defect::UnknownIssuer;
+        let mut defects: Vec<Defect> = self.chain_defect(now).into_iter().filter(applies).collect();
+        // rustls ignores the validity period of a root, but Go and OpenSSL clients enforce it.
+        let now = Duration::from_secs(now.as_secs());
+        let cas = self.expiries.iter().filter(|certificate| certificate.kind == Kind::Ca);
+        defects
+            .extend(cas.filter(|ca| ca.not_after < now).map(|ca| Defect::CaExpired(ca.not_after)));
+        if let (Some(node), Some(leaf)) = (node, self.chain.first()) {
+            defects.extend(node.server_defects(leaf));
+        }
+        defects
+    }
+
+    /// The defect that forbids a reload to `new`: one that the certificate in use does not have.
+    pub(crate) fn regression(&self, new: &Configs, node: Option<&Node>) -> Option<Defect> {
+        let now = UnixTime::now();
+        let old = self.defects(node, now);
+        // An expired certificate works nowhere, so any certificate that is valid now is an improvement.
+        let has_expired = old.iter().any(|defect| matches!(defect, Defect::Expired(_)));
+        new.defects(node, now).into_iter().find(|defect| match defect {
+            Defect::Expired(_) | Defect::NotYetValid(_) if has_expired => true,
+            _ => !has_expired && !old.iter().any(|old| old.is_like(defect)),
+        })
+    }
+}
+
+/// The expiry times of `chain` and `cas`. Of several CAs with one name, only the last to expire is listed.
+fn expiries(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Vec<Certificate> {
+    let chain: Vec<_> = chain.iter().filter_map(parse).collect();
+    let mut all: Vec<_> =
+        chain.first().map(|leaf| Certificate::of(Kind::Node, leaf)).into_iter().collect();
+    let intermediates = chain.iter().skip(1).filter(|issuer| !is_self_issued(issuer));
+    all.extend(intermediates.map(|issuer| Certificate::of(Kind::Intermediate, issuer)));
+    for ca in cas.iter().filter_map(parse) {
+        let is_issuer = cas.len() == 1 || chain.iter().any(|signed| has_issued(&ca, signed));
+        all.push(Certificate::of(if is_issuer { Kind::Ca } else { Kind::OtherCa }, &ca));
+    }
+    all.sort_by(|a, b| (a.kind, &a.name, b.not_after).cmp(&(b.kind, &b.name, a.not_after)));
+    all.dedup_by(|a, b| (a.kind, &a.name) == (b.kind, &b.name));
+    all
 }
 
 impl Files {
     /// Reads them, and sees whether the key is that of the certificate.
     pub(crate) fn load(&self) -> Result<Configs, Error> {
         let provider = provider();
-        let roots = Arc::new(roots(&self.ca)?);
+        let cas: Arc<[_]> = certificates(&self.ca)?.into();
+        let roots = Arc::new(roots(&self.ca, &cas)?);
         let failed = |error: rustls::Error| Error::of_file(&self.cert, error);
+        let servers: Arc<dyn ServerCertVerifier> =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build()
+                .map_err(|error| Error::of_file(&self.ca, error))?;
+        let clients = verifier(roots, &provider).map_err(|why| Error::of_file(&self.ca, why))?;
+        let verifier: Arc<dyn ClientCertVerifier> =
+            Arc::new(Explaining { inner: clients, cas: Arc::clone(&cas) });
+        // rustls calls every custom verifier dangerous. This one only rewords the errors of the standard verifier.
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
-            .with_root_certificates(Arc::clone(&roots));
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Explaining {
+                inner: servers,
+                cas: Arc::clone(&cas),
+            }));
         if self.cert.as_os_str().is_empty() && self.key.as_os_str().is_empty() {
-            return Ok(Configs { client: client(builder.with_no_client_auth()), server: None });
+            let (client, expiries) = (client(builder.with_no_client_auth()), expiries(&[], &cas));
+            return Ok(Configs { client, server: None, chain: Vec::new(), verifier, expiries });
         }
 
         let chain = certificates(&self.cert)?;
-        let key = PrivateKeyDer::from_pem_file(&self.key)
-            .map_err(|error| Error::of_file(&self.key, error))?;
-        let verifier = verifier(roots, &provider).map_err(|why| Error::of_file(&self.ca, why))?;
-        let foreign_key = |error: rustls::Error| match error {
-            rustls::Error::InconsistentKeys(_) => {
-                Error::of_file(&self.key, format!("is not the key of {}", self.cert.display()))
-            }
-            other => Error::of_file(&self.key, other),
-        };
+        let key = private_key(&self.key)?;
+        let foreign_key = |error| self.explain_unusable_pair(&chain, error);
         let own = builder.with_client_auth_cert(chain.clone(), key.clone_key());
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(failed)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, key)
+            .with_client_cert_verifier(Arc::clone(&verifier))
+            .with_single_cert(chain.clone(), key)
             .map_err(foreign_key)?;
         server.alpn_protocols = vec![HTTP_2.to_vec(), HTTP_1.to_vec()];
         // Whoever comes back shows its certificate again: it may have expired meanwhile. Connections live long.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        Ok(Configs { client: client(own.map_err(foreign_key)?), server: Some(Arc::new(server)) })
+        let (client, expiries) = (client(own.map_err(foreign_key)?), expiries(&chain, &cas));
+        Ok(Configs { client, server: Some(Arc::new(server)), chain, verifier, expiries })
     }
+
+    /// Explains why rustls cannot use the certificate file together with the key file.
+    fn explain_unusable_pair(&self, chain: &[CertificateDer<'_>], error: rustls::Error) -> Error {
+        let leaf = chain.first().and_then(parse);
+        let defect = leaf.as_ref().and_then(|leaf| Defect::in_leaf(leaf, RSA_SIGN_BITS_MAX));
+        let cert = self.cert.display();
+        match (defect, error) {
+            (Some(defect), _) => Error::of_file(&self.cert, defect),
+            (None, rustls::Error::InconsistentKeys(_)) => {
+                let fix = match leaf.is_some_and(|leaf| leaf.is_ca()) {
+                    true => {
+                        "that file starts with a CA certificate, and must start with the certificate of this key"
+                    }
+                    false => "use the certificate and the key that were issued together",
+                };
+                Error::of_file(&self.key, format!("is not the key of {cert}: {fix}"))
+            }
+            (None, rustls::Error::InvalidCertificate(problem)) => {
+                Error::of_file(&self.cert, Defect::from_error(&problem))
+            }
+            (None, other) => Error::of_file(
+                &self.key,
+                format!(
+                    "is corrupt, or is not the key of {cert} ({other}): copy the key again, or issue a new certificate"
+                ),
+            ),
+        }
+    }
+}
+
+/// The private key in a file.
+fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Error> {
+    let bytes = std::fs::read(file).map_err(|error| Error::of_file(file, error))?;
+    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
+        let text = String::from_utf8_lossy(&bytes);
+        let why = if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("4,ENCRYPTED") {
+            "is encrypted with a passphrase, which is not supported: decrypt it with `openssl pkey -in FILE -out NEW`".to_owned()
+        } else if matches!(error, pem::Error::NoItemsFound) {
+            "has no private key in PEM: name the key file, and convert a DER key with `openssl pkey -inform der`".to_owned()
+        } else {
+            malformed(&error)
+        };
+        Error::of_file(file, why)
+    })
+}
+
+fn malformed(error: &pem::Error) -> String {
+    let why = match error {
+        pem::Error::MissingSectionEnd { .. } => "the END line is missing",
+        pem::Error::IllegalSectionStart { .. } => "a BEGIN line is malformed",
+        _ => "it cannot be decoded",
+    };
+    format!("is not valid PEM ({why}): copy the file again")
 }
 
 fn client(mut config: ClientConfig) -> Arc<ClientConfig> {
@@ -93,20 +225,30 @@ pub fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The certificates of a file, at least one.
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    match read {
-        Ok(found) if found.is_empty() => Err(Error::of_file(file, "has no certificate in PEM")),
-        Ok(found) => Ok(found),
-        Err(error) => Err(Error::of_file(file, error)),
+pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let bytes = std::fs::read(file).map_err(|error| Error::of_file(file, error))?;
+    match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if !found.is_empty() => Ok(found),
+        // DER starts with the tag of a sequence.
+        _ if bytes.starts_with(&[0x30, 0x82]) => Err(Error::of_file(
+            file,
+            "is in DER or PKCS #12 format, not PEM: convert it with `openssl x509 -inform der` or `openssl pkcs12 -nodes`",
+        )),
+        Ok(_) => Err(Error::of_file(file, "has no certificate in PEM")),
+        Err(error) => Err(Error::of_file(file, malformed(&error))),
     }
 }
 
-/// The authorities of a file.
-pub(crate) fn roots(file: &Path) -> Result<RootCertStore, Error> {
+/// The trust anchors for `cas`, which were read from `file`.
+pub(crate) fn roots(file: &Path, cas: &[CertificateDer<'static>]) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|error| Error::of_file(file, error))?;
+    for certificate in cas {
+        roots.add(certificate.clone()).map_err(|error| {
+            Error::of_file(
+                file,
+                format!("has a malformed CA certificate ({error}): copy the file again"),
+            )
+        })?;
     }
     Ok(roots)
 }

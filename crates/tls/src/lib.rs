@@ -12,15 +12,21 @@
 
 #[cfg(feature = "authority")]
 pub mod authority;
+mod certificate;
+mod defect;
 mod error;
 mod files;
 mod name;
+mod node;
 mod security;
 mod stream;
+mod verify;
 mod watched;
 
+pub use certificate::{Certificate, Kind, Report, Urgency};
 pub use error::Error;
 pub use files::{Files, provider};
+pub use node::PeerCheck;
 pub use security::{Security, Speaks};
-pub use stream::Stream;
+pub use stream::{Encrypted, Stream};
 pub use watched::Watched;

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{ServerName, UnixTime};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpStream,
@@ -12,9 +12,11 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use types::typed::Address;
 
 use crate::{
-    Error, Files, Stream, Watched,
+    Encrypted, Error, Files, Kind, PeerCheck, Report, Stream, Watched,
+    defect::Defect,
     error::{cut_short, in_words},
     files::{Configs, HTTP_2},
+    node::Node,
     stream::read_ahead,
 };
 
@@ -29,6 +31,8 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub struct Security {
     certificates: Option<Arc<Watched<Configs>>>,
+    /// `None` for a client.
+    node: Option<Arc<Node>>,
     takes_plain: bool,
 }
 
@@ -47,10 +51,63 @@ impl Security {
     /// # Errors
     /// A file is missing or damaged, or they don't belong together.
     pub fn open(files: Files) -> Result<Security, Error> {
+        Security::open_as(files, None)
+    }
+
+    /// Like [`Security::open`], for a store or scheduler. With `peers`, every server that it dials needs the role `peer`.
+    ///
+    /// # Errors
+    /// As [`Security::open`].
+    pub fn open_node(files: Files, peers: Option<PeerCheck>) -> Result<Security, Error> {
+        Security::open_as(files, Some(Arc::new(Node::new(peers))))
+    }
+
+    fn open_as(files: Files, node: Option<Arc<Node>>) -> Result<Security, Error> {
         let watched = vec![files.cert.clone(), files.key.clone(), files.ca.clone()];
+        let file = if files.cert.as_os_str().is_empty() { &files.ca } else { &files.cert }.clone();
         let load = move || files.load().map_err(|error| error.to_string());
-        let certificates = Watched::open(watched, load).map_err(Error::new)?;
-        Ok(Security { certificates: Some(Arc::new(certificates)), takes_plain: false })
+        let checked_as = node.clone();
+        let accept =
+            move |old: &Configs, new: &Configs| match old.regression(new, checked_as.as_deref()) {
+                Some(defect) => Err(format!("{}: the new certificate {defect}", file.display())),
+                None => Ok(()),
+            };
+        let certificates = Watched::open(watched, load).map_err(Error::new)?.reload_if(accept);
+        Ok(Security { certificates: Some(Arc::new(certificates)), node, takes_plain: false })
+    }
+
+    /// Declares that others dial this node at `address` (`HOST:PORT`). A certificate that does not cover the host is reported
+    /// as a defect, and a reload does not switch to one. Does nothing for a client.
+    pub fn advertise(&self, address: &str) {
+        if let (Some(node), Ok(host)) = (&self.node, host(address)) {
+            node.add_host(host);
+        }
+    }
+
+    /// Describes the certificates in use, after reloading files that have changed. `None` without TLS.
+    pub fn report(&self) -> Option<Report> {
+        let configs = self.certificates.as_ref()?.current();
+        let (node, now) = (self.node.as_deref(), UnixTime::now());
+        let mut certificates = configs.expiries.clone();
+        let own = certificates.iter_mut().find(|certificate| certificate.kind == Kind::Node);
+        match (node, own) {
+            (Some(node), Some(own)) => {
+                let mut clients = node.clients(Duration::from_secs(now.as_secs()));
+                clients.retain(|client| client.name != own.name);
+                certificates.extend(clients);
+            }
+            (None, Some(own)) => own.kind = Kind::Client,
+            (_, None) => {}
+        }
+        certificates.sort();
+        let defects = configs.defects(node, now).into_iter();
+        let defects =
+            defects.filter(|defect| !matches!(defect, Defect::Expired(_) | Defect::CaExpired(_)));
+        Some(Report {
+            enforces_roles: node.is_some_and(Node::enforces_roles),
+            certificates,
+            defects: defects.map(|defect| format!("certificate {defect}")).collect(),
+        })
     }
 
     /// The same, but who speaks no TLS yet is spoken with in plain text: accepted, and dialled.
@@ -68,14 +125,16 @@ impl Security {
         self.takes_plain || !self.has_tls()
     }
 
-    /// Opens a connection to `address`, `HOST:PORT`. The other side has to show a certificate for that host.
+    /// Opens a connection to `address`, `HOST:PORT`. The other side has to show a certificate for that host. If this process
+    /// is a node with a roles file, the certificate also needs the role `peer`.
     ///
     /// # Errors
     /// Nobody is there, or it is not who it should be.
     pub async fn connect(&self, address: &str, speaks: Speaks) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
-        let connector = TlsConnector::from(Arc::clone(&certificates.current().client));
+        let own = certificates.current();
+        let connector = TlsConnector::from(Arc::clone(&own.client));
         let protocols = match speaks {
             Speaks::Grpc => vec![HTTP_2.to_vec()],
             Speaks::Http => Vec::new(),
@@ -83,12 +142,18 @@ impl Security {
         let connector = connector.with_alpn(protocols);
         let connected = connector.connect(host(address)?, read_ahead(stream)).await;
         match connected {
-            Ok(stream) => Ok(Stream::Tls(Box::new(TlsStream::Client(stream)))),
+            Ok(stream) => {
+                let mut stream = Encrypted::new(TlsStream::Client(stream), own);
+                if let Some(node) = self.node.as_ref().filter(|node| node.enforces_roles()) {
+                    stream.require_peer(Arc::clone(node))?;
+                }
+                Ok(Stream::Tls(Box::new(stream)))
+            }
             Err(error) if self.takes_plain && knows_no_tls(&error) => {
                 dial(address).await.map(Stream::Plain)
             }
             Err(error) if is_cut_short(&error) => Err(cut_short()),
-            Err(error) => Err(in_words(error)),
+            Err(error) => Err(in_words(error, &own)),
         }
     }
 
@@ -103,15 +168,21 @@ impl Security {
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let config = certificates.current().server.clone();
-        let Some(config) = config.filter(|_| first == [HANDSHAKE]) else {
+        let own = certificates.current();
+        let Some(config) = own.server.clone().filter(|_| first == [HANDSHAKE]) else {
             return Ok(Stream::Plain(stream));
         };
         match TlsAcceptor::from(config).accept(read_ahead(stream)).into_fallible().await {
-            Ok(stream) => Ok(Stream::Tls(Box::new(TlsStream::Server(stream)))),
+            Ok(stream) => {
+                let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                if let (Some(node), Some(leaf)) = (&self.node, leaf) {
+                    node.note_client(leaf, Duration::from_secs(UnixTime::now().as_secs()));
+                }
+                Ok(Stream::Tls(Box::new(Encrypted::new(TlsStream::Server(stream), own))))
+            }
             Err((error, stream)) => {
                 let _ = timeout(LAST_WORDS, hear_out(stream)).await;
-                Err(in_words(error))
+                Err(in_words(error, &own))
             }
         }
     }
@@ -128,7 +199,11 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
 fn host(address: &str) -> io::Result<ServerName<'static>> {
     let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
     let address: Address = address.parse().map_err(|error| wrong(format!("{address} {error}")))?;
-    ServerName::try_from(address.host).map_err(|error| wrong(error.to_string()))
+    // Certificates have neither the zone of a link-local address nor the trailing dot of a fully qualified name.
+    let host = address.host.split('%').next().unwrap_or_default().trim_end_matches('.');
+    ServerName::try_from(host.to_owned()).map_err(|_| {
+        wrong(format!("\"{host}\" is not a host name or IP address that a certificate can have"))
+    })
 }
 
 fn knows_no_tls(error: &io::Error) -> bool {

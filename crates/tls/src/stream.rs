@@ -3,16 +3,27 @@
 use std::{
     io::{self, IoSlice},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader, ReadBuf},
     net::TcpStream,
+    time::Instant,
 };
 use tokio_rustls::TlsStream;
 
-use crate::{error::in_words, name::common_name};
+use crate::{
+    error::{in_words, rejected},
+    files::Configs,
+    name::common_name,
+    node::Node,
+};
+
+/// How often a connection to another node checks that the other node still has the role `peer`.
+const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much is read from the system at once. rustls asks for 4 KiB, a quarter of the longest record.
 const READ_AHEAD: usize = 16 << 10;
@@ -28,7 +39,44 @@ pub enum Stream {
     /// Plain text.
     Plain(TcpStream),
     /// TLS.
-    Tls(Box<TlsStream<BufReader<TcpStream>>>),
+    Tls(Box<Encrypted>),
+}
+
+/// A TLS connection.
+#[derive(Debug)]
+pub struct Encrypted {
+    stream: TlsStream<BufReader<TcpStream>>,
+    /// The certificates with which the connection was made.
+    own: Arc<Configs>,
+    /// Set if the other side needs the role `peer`: the node that checks, and the time of the next check.
+    role_check: Option<(Arc<Node>, Instant)>,
+}
+
+impl Encrypted {
+    pub(crate) fn new(stream: TlsStream<BufReader<TcpStream>>, own: Arc<Configs>) -> Encrypted {
+        Encrypted { stream, own, role_check: None }
+    }
+
+    /// Requires the role `peer` of the other side, now and for as long as data is sent to it.
+    pub(crate) fn require_peer(&mut self, node: Arc<Node>) -> io::Result<()> {
+        self.role_check = Some((node, Instant::now()));
+        self.check_role()
+    }
+
+    fn check_role(&mut self) -> io::Result<()> {
+        let Some((node, next)) = &mut self.role_check else { return Ok(()) };
+        let now = Instant::now();
+        if *next <= now {
+            node.check_peer(peer_name(&self.stream).as_deref())
+                .map_err(|defect| rejected(&defect))?;
+            *next = now + ROLE_CHECK_INTERVAL;
+        }
+        Ok(())
+    }
+}
+
+fn peer_name(stream: &TlsStream<BufReader<TcpStream>>) -> Option<String> {
+    common_name(stream.get_ref().1.peer_certificates()?.first()?)
 }
 
 impl Stream {
@@ -41,7 +89,7 @@ impl Stream {
     pub fn socket(&self) -> &TcpStream {
         match self {
             Stream::Plain(stream) => stream,
-            Stream::Tls(stream) => stream.get_ref().0.get_ref(),
+            Stream::Tls(tls) => tls.stream.get_ref().0.get_ref(),
         }
     }
 
@@ -49,7 +97,14 @@ impl Stream {
     pub fn peer_name(&self) -> Option<String> {
         match self {
             Stream::Plain(_) => None,
-            Stream::Tls(stream) => common_name(stream.get_ref().1.peer_certificates()?.first()?),
+            Stream::Tls(tls) => peer_name(&tls.stream),
+        }
+    }
+
+    fn check_role(&mut self) -> io::Result<()> {
+        match self {
+            Stream::Plain(_) => Ok(()),
+            Stream::Tls(tls) => tls.check_role(),
         }
     }
 }
@@ -59,7 +114,9 @@ macro_rules! inside {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).$method($($argument),*),
-            Stream::Tls(stream) => Pin::new(&mut **stream).$method($($argument),*),
+            Stream::Tls(tls) => Pin::new(&mut tls.stream)
+                .$method($($argument),*)
+                .map_err(|error| in_words(error, &tls.own)),
         }
     };
 }
@@ -70,31 +127,33 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        inside!(self.poll_read(cx, buffer)).map_err(in_words)
+        inside!(self.poll_read(cx, buffer))
     }
 }
 
 impl AsyncWrite for Stream {
     fn poll_write(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_role()?;
         inside!(self.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_role()?;
         inside!(self.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
             Stream::Plain(stream) => stream.is_write_vectored(),
-            Stream::Tls(stream) => stream.is_write_vectored(),
+            Stream::Tls(tls) => tls.stream.is_write_vectored(),
         }
     }
 

@@ -19,10 +19,14 @@ type Stamp = Option<(u64, u64, i64, i64)>;
 
 type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
+/// Decides whether a reloaded value (second argument) may replace the current one (first argument).
+type Accept<T> = Box<dyn Fn(&T, &T) -> Result<(), String> + Send + Sync>;
+
 /// What is made of some files, made anew when they change.
 pub struct Watched<T> {
     files: Vec<PathBuf>,
     load: Load<T>,
+    accept: Accept<T>,
     current: ArcSwap<T>,
     watch: Mutex<Watch>,
 }
@@ -48,7 +52,16 @@ impl<T: Send + Sync + 'static> Watched<T> {
         let stamps = stamps(&files);
         let current = ArcSwap::from_pointee(load()?);
         let watch = Watch { stamps, next: Instant::now() + LOOK_EVERY, said: None };
-        Ok(Watched { files, load: Box::new(load), current, watch: Mutex::new(watch) })
+        let (load, accept) = (Box::new(load), Box::new(|_: &T, _: &T| Ok(())));
+        Ok(Watched { files, load, accept, current, watch: Mutex::new(watch) })
+    }
+
+    /// Reloads only if `accept(current, new)` succeeds. Rejected files are tried again at every check.
+    pub(crate) fn reload_if(
+        self,
+        accept: impl Fn(&T, &T) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Watched<T> {
+        Watched { accept: Box::new(accept), ..self }
     }
 
     /// What is made of them at the moment.
@@ -71,7 +84,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
             return;
         }
         let file = self.files.first().map(|file| file.display().to_string()).unwrap_or_default();
-        match (self.load)() {
+        let accepted = |new| (self.accept)(&self.current.load(), &new).map(|()| new);
+        match (self.load)().and_then(accepted) {
             Ok(new) => {
                 self.current.store(Arc::new(new));
                 (watch.stamps, watch.said) = (stamps, None);
@@ -79,7 +93,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
             }
             Err(error) if watch.said.as_ref() != Some(&error) => {
                 tracing::warn!(
-                    "files have changed and can't be used, so what they held stays: {error}"
+                    "reload failed, keeping the previous contents of the files: {error}"
                 );
                 watch.said = Some(error);
             }

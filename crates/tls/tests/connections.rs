@@ -2,11 +2,20 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test says no")]
 
-use std::{io, ops::Range, path::Path, time::Duration};
+use std::{
+    io,
+    ops::Range,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use tempfile::TempDir;
 use tls::{
-    Files, Security, Speaks, Stream,
+    Files, Kind, Security, Speaks, Stream,
     authority::{self, Purpose, Wanted},
 };
 use tokio::{
@@ -96,15 +105,15 @@ async fn who_shows_a_certificate_of_the_authority_comes_in_and_others_hear_why_n
     let foreign = from(Files { ca: ca.clone(), ..client(theirs) });
     let expired = from(issue(ours, "expired", &[], Purpose::Client, 1..4));
     let early = from(issue(ours, "early", &[], Purpose::Client, 12..14));
-    let late = "refuses this certificate: it has expired, or the clocks differ [TK2012]";
     for (who, why) in [
-        (&nobody, "asks for a certificate, and got none [TK2012]"),
-        (&foreign, "refuses this certificate: it is of another authority [TK2012]"),
-        (&expired, late),
-        (&early, late),
-        (&from(client(theirs)), "its certificate is of another authority [TK2012]"),
+        (&nobody, "asks for a certificate, and got none"),
+        (&foreign, "refuses this certificate: it is of another authority, or an intermediate"),
+        (&expired, "refuses this certificate: it has expired (at 2"),
+        (&early, "refuses this certificate: it is not valid yet (not before 2"),
+        (&from(client(theirs)), "its certificate is of another authority, or an intermediate"),
     ] {
-        assert_eq!(ask(who, &server).await, Err(why.to_owned()));
+        let error = ask(who, &server).await.unwrap_err();
+        assert!(error.starts_with(why) && error.ends_with(" [TK2012]"), "{error}");
     }
     // It says plain text, and leaves it to the caller what to do about it.
     assert_eq!(ask(&Security::default(), &server).await, Ok("plain".to_owned()));
@@ -117,7 +126,8 @@ async fn a_server_has_to_be_the_one_that_was_dialled() {
     let asker = Security::open(client(dir)).unwrap();
     let elsewhere = issue(dir, "elsewhere", &["10.0.0.5", "store.local"], Purpose::Node, GOOD);
     let server = serve(Security::open(elsewhere).unwrap()).await;
-    let why = "its certificate is for 10.0.0.5, store.local, not for 127.0.0.1 [TK2012]";
+    let why = "its certificate is for 10.0.0.5, store.local, not for 127.0.0.1: issue it again with 127.0.0.1 in \
+               subjectAltName (`tinykv cert issue --host 127.0.0.1`) [TK2012]";
     assert_eq!(ask(&asker, &server).await, Err(why.to_owned()));
     // Who has a client's certificate can't pass for a server.
     let thief = issue(dir, "thief", &["127.0.0.1"], Purpose::Client, GOOD);
@@ -151,11 +161,6 @@ async fn new_files_are_taken_over_once_they_are_whole() {
     let asker = Security::open(client(dir)).unwrap();
     let files = issue(dir, "node", &["10.0.0.5"], Purpose::Node, GOOD);
     let server = serve(Security::open(files.clone()).unwrap()).await;
-    let later = async || {
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(2)).await;
-        tokio::time::resume();
-    };
     assert!(ask(&asker, &server).await.is_err());
 
     // The new certificate is there, and its key is not.
@@ -197,7 +202,7 @@ fn what_does_not_belong_together_is_refused_with_the_file() {
     };
     assert_eq!(
         why(Files { key: other.key, ..node.clone() }),
-        "other-key.pem: is not the key of node.pem"
+        "other-key.pem: is not the key of node.pem: use the certificate and the key that were issued together"
     );
     assert!(why(Files { ca: ours.join("x.pem"), ..node.clone() }).starts_with("x.pem: "));
     let swapped = Files { cert: node.key.clone(), ..node };
@@ -218,4 +223,222 @@ fn what_does_not_belong_together_is_refused_with_the_file() {
     assert!(authority::create(ours, days(GOOD)).unwrap_err().to_string().contains("there already"));
     std::fs::copy(theirs.join("ca.pem"), ours.join("ca.pem")).unwrap();
     assert!(refused(ours, "a").contains("is not an authority"), "{}", refused(ours, "a"));
+}
+
+/// Advances the clock past the intervals at which files and roles are checked.
+async fn later() {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(2)).await;
+    tokio::time::resume();
+}
+
+/// Files made by `fixtures/generate.sh`.
+fn fixture(ca: &str, cert: &str, key: &str) -> Files {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+    let (ca, cert, key) = (format!("{ca}.pem"), format!("{cert}.pem"), format!("{key}.key"));
+    Files { ca: dir.join(ca), cert: dir.join(cert), key: dir.join(key) }
+}
+
+fn assert_names(text: &str, cause: &str, fix: &str) {
+    assert!(
+        text.contains(cause) && text.contains(fix),
+        "expected {cause:?} and {fix:?} in: {text}"
+    );
+}
+
+/// Connects `client` to `server`. Returns the errors of both sides.
+async fn both_errors(client: &Security, server: &Security) -> [String; 2] {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let accept = async { server.accept(listener.accept().await.unwrap().0).await };
+    let (asked, accepted) = tokio::join!(ask(client, &address), accept);
+    [asked.unwrap_err(), accepted.unwrap_err().to_string()]
+}
+
+#[test]
+fn files_that_cannot_be_loaded_are_explained() {
+    for (cert, key, cause, fix) in [
+        ("v1", "leaf", "v1.pem: is an X.509 version 1", "-extfile"),
+        ("p521", "p521", "p521.pem: has an unsupported key (ECDSA on the curve P-521)", "P-256"),
+        ("rsa1024", "rsa1024", "RSA with 1024 bits", "2048"),
+        ("good", "encrypted", "encrypted.key: is encrypted", "openssl pkey"),
+        ("good", "encrypted-legacy", "is encrypted", "openssl pkey"),
+        ("ca", "leaf", "starts with a CA certificate", "must start with"),
+        ("good", "p521", "is not the key of", "issue a new certificate"),
+    ] {
+        assert_names(
+            &Security::open(fixture("ca", cert, key)).unwrap_err().to_string(),
+            cause,
+            fix,
+        );
+    }
+    let good = fixture("ca", "good", "leaf");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (bytes, cause, fix) in [
+        (&b"\x30\x82\x01\x00"[..], "DER", "openssl x509"),
+        (b"-----BEGIN CERTIFICATE-----\nMIIB\n", "END line is missing", "copy the file again"),
+    ] {
+        std::fs::write(&file, bytes).unwrap();
+        let error = Security::open(Files { cert: file.path().to_owned(), ..good.clone() });
+        assert_names(&error.unwrap_err().to_string(), cause, fix);
+    }
+    let error = Security::open(Files { key: good.cert.clone(), ..good }).unwrap_err();
+    assert_names(&error.to_string(), "has no private key", "name the key file");
+}
+
+#[tokio::test]
+async fn rejected_certificates_are_explained_on_both_sides() {
+    // The CA file, the certificate, whether it fails as a client and as a server, the cause and the fix.
+    for (ca, cert, fails_as, cause, fix) in [
+        ("ca", "server-only", [true, false], "lacks clientAuth", "both serverAuth and clientAuth"),
+        ("ca", "client-only", [false, true], "lacks serverAuth", "--role peer"),
+        ("ca", "no-host", [false, true], "has no subjectAltName", "--host 127.0.0.1"),
+        ("ca", "is-ca", [true, true], "is a CA certificate", "CA:FALSE"),
+        ("ca", "sha1", [true, true], "SHA-1", "SHA-256"),
+        ("ca", "of-intermediate", [true, true], "intermediate certificate is missing", "append"),
+        ("self-signed", "self-signed", [true, true], "is self-signed", "tinykv cert ca"),
+        ("p521-ca", "of-p521-ca", [true, true], "P-521", "use a CA with"),
+        ("rsa1024-ca", "of-rsa1024-ca", [true, true], "RSA with 1024 bits", "use a CA with"),
+        ("ca", "chain", [false, false], "", ""),
+    ] {
+        // The other side has a good certificate, and both sides trust both CAs.
+        let (bad, good) = (fixture(ca, cert, "leaf"), fixture("ca", "good", "leaf"));
+        let cas = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&cas, [&bad.ca, &good.ca].map(|ca| std::fs::read(ca).unwrap()).concat())
+            .unwrap();
+        let open = |files| {
+            Security::open_node(Files { ca: cas.path().to_owned(), ..files }, None).unwrap()
+        };
+        let (bad, good) = (open(bad), open(good));
+
+        bad.advertise("127.0.0.1:1");
+        assert_names(&bad.report().unwrap().defects.join("\n"), cause, fix);
+        for (fails, client, server) in [(fails_as[0], &bad, &good), (fails_as[1], &good, &bad)] {
+            if !fails {
+                assert_eq!(ask(client, &serve(server.clone()).await).await.as_deref(), Ok("tls"));
+                continue;
+            }
+            let [at_client, at_server] = both_errors(client, server).await;
+            assert_names(&at_client, cause, fix);
+            assert!(at_client.ends_with("[TK2012]"), "{at_client}");
+            if std::ptr::eq(server, &good) {
+                assert_names(&at_server, cause, fix);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_node_with_roles_only_talks_to_servers_that_are_peers() {
+    let authority = authority();
+    let files = node(authority.path());
+    let server = serve(Security::open(files.clone()).unwrap()).await;
+    let is_peer = Arc::new(AtomicBool::new(true));
+    let role = Arc::clone(&is_peer);
+    let check = move |name: Option<&str>| match name == Some("node") && role.load(Ordering::SeqCst)
+    {
+        true => Ok(()),
+        false => Err("node has read".to_owned()),
+    };
+    let dialler = Security::open_node(files, Some(Box::new(check))).unwrap().or_plain();
+    assert_eq!(ask(&dialler, &server).await.as_deref(), Ok("tls"));
+
+    let mut open = dialler.connect(&server, Speaks::Grpc).await.unwrap();
+    is_peer.store(false, Ordering::SeqCst);
+    let error = dialler.connect(&server, Speaks::Grpc).await.unwrap_err().to_string();
+    assert_names(&error, "lacks the role peer (node has read)", "security.roles-path");
+    later().await;
+    assert_eq!(open.write_all(b"?").await.unwrap_err().to_string(), error);
+}
+
+#[tokio::test]
+async fn a_reload_keeps_the_old_certificate_if_the_new_one_is_unusable() {
+    let (ours, theirs) = (authority(), authority());
+    let (dir, theirs) = (ours.path(), theirs.path());
+    let files = node(dir);
+    let check = |name: Option<&str>| (name == Some("node")).then_some(()).ok_or_else(String::new);
+    let security = Security::open_node(files.clone(), Some(Box::new(check))).unwrap();
+    security.advertise("127.0.0.1:1");
+    let (before, server) = (security.report(), serve(security.clone()).await);
+    let asker = Security::open(issue(dir, "app", &[], Purpose::Client, 9..100)).unwrap();
+    let install = |new: Files| {
+        std::fs::rename(new.cert, &files.cert).unwrap();
+        std::fs::rename(new.key, &files.key).unwrap();
+    };
+    for (ca, name, host, purpose, valid) in [
+        (dir, "node", "127.0.0.1", Purpose::Node, 1..4),
+        (dir, "node", "127.0.0.1", Purpose::Node, 12..99),
+        (dir, "node", "127.0.0.1", Purpose::Client, 9..99),
+        (dir, "node", "10.0.0.5", Purpose::Node, 9..99),
+        (dir, "no-role", "127.0.0.1", Purpose::Node, 9..99),
+        (theirs, "node", "127.0.0.1", Purpose::Node, 9..99),
+    ] {
+        install(issue(ca, name, &[host], purpose, valid));
+        later().await;
+        assert_eq!(security.report(), before);
+        assert_eq!(ask(&asker, &server).await.as_deref(), Ok("tls"));
+    }
+    install(issue(dir, "node", &["127.0.0.1"], Purpose::Node, 9..99));
+    later().await;
+    assert!(before.unwrap().certificates[0] < security.report().unwrap().certificates[0]);
+}
+
+#[tokio::test]
+async fn a_node_reports_its_chain_and_the_expiring_certificates_of_clients() {
+    let names = |security: &Security| -> Vec<(Kind, String)> {
+        let certificates = security.report().unwrap().certificates;
+        certificates.into_iter().map(|found| (found.kind, found.name)).collect()
+    };
+    let chain = names(&Security::open_node(fixture("ca", "chain", "leaf"), None).unwrap());
+    let expected =
+        [(Kind::Node, "of-intermediate"), (Kind::Intermediate, "intermediate"), (Kind::Ca, "ca")];
+    assert_eq!(chain, expected.map(|(kind, name)| (kind, name.to_owned())));
+
+    let authority = authority();
+    let dir = authority.path();
+    let security = Security::open_node(node(dir), None).unwrap();
+    let server = serve(security.clone()).await;
+    for (valid, is_reported) in [(9..20, true), (9..99, false)] {
+        let app = Security::open(issue(dir, "app", &[], Purpose::Client, valid)).unwrap();
+        ask(&app, &server).await.unwrap();
+        assert_eq!(names(&security).contains(&(Kind::Client, "app".to_owned())), is_reported);
+    }
+}
+
+#[test]
+fn hosts_are_names_or_addresses_in_any_usual_spelling() {
+    let authority = authority();
+    let dir = authority.path();
+    let hosts =
+        ["[fd00::1]", "FD00:0::2", "fe80::3%eth0", "DB1.Example.com.", "*.db.test", "store_1"];
+    let security = Security::open_node(issue(dir, "n", &hosts, Purpose::Node, GOOD), None).unwrap();
+    for host in [
+        "[fd00::1]",
+        "[fd00::2]",
+        "[fe80::3]",
+        "db1.example.com",
+        "DB1.example.com.",
+        "a.db.test",
+        "store_1",
+    ] {
+        security.advertise(&format!("{host}:2379"));
+    }
+    assert_eq!(security.report().unwrap().defects, [""; 0]);
+    security.advertise("[fd00::9]:2379");
+    assert_names(&security.report().unwrap().defects.concat(), "not for fd00::9", "--host fd00::9");
+
+    for (host, why) in [
+        ("10.0.0.1:2379", "has a port: give only the host, 10.0.0.1"),
+        ("https://[fd00::1]:2379", "has a port: give only the host, fd00::1"),
+        ("0.0.0.0", "listen address"),
+        ("[::]", "listen address"),
+        ("", "is not a host name"),
+        ("a b", "is not a host name"),
+        ("10.0.0.256", "is not a host name"),
+    ] {
+        let hosts = vec![host.to_owned()];
+        let wanted =
+            Wanted { name: "n".to_owned(), hosts, purpose: Purpose::Node, valid: days(GOOD) };
+        assert_names(&authority::issue(dir, &wanted).unwrap_err().to_string(), why, host);
+    }
 }

@@ -1,0 +1,120 @@
+//! What a store or scheduler checks and tracks in addition to a client: peer roles, its own hosts, and client certificates.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+
+use rustls::{
+    client::verify_server_name,
+    pki_types::{CertificateDer, ServerName},
+    server::ParsedCertificate,
+};
+
+use crate::{
+    Certificate, Kind, Urgency,
+    certificate::{DAY, parse},
+    defect::Defect,
+    name::common_name,
+};
+
+/// A client's certificate is reported for this long after the client last connected.
+const CLIENT_REMEMBERED_FOR: Duration = Duration::from_secs(DAY);
+
+/// At most this many client certificates are tracked. Further ones are ignored.
+const CLIENTS_MAX: usize = 256;
+
+/// Decides whether a certificate's common name has the role `peer`. The error says which role the name has instead.
+pub type PeerCheck = Box<dyn Fn(Option<&str>) -> Result<(), String> + Send + Sync>;
+
+/// The TLS state of a store or scheduler.
+pub(crate) struct Node {
+    /// `None` if the node has no roles file.
+    peers: Option<PeerCheck>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The hosts at which others dial this node.
+    hosts: Vec<ServerName<'static>>,
+    /// The expiring client certificates by name, each with the time of its last handshake.
+    clients: BTreeMap<String, (Certificate, Duration)>,
+}
+
+impl Node {
+    pub(crate) fn new(peers: Option<PeerCheck>) -> Node {
+        Node { peers, state: Mutex::default() }
+    }
+
+    pub(crate) fn enforces_roles(&self) -> bool {
+        self.peers.is_some()
+    }
+
+    /// Checks that `name` has the role `peer`. Without a roles file every name has it.
+    pub(crate) fn check_peer(&self, name: Option<&str>) -> Result<(), Defect> {
+        self.peers.as_ref().map_or(Ok(()), |check| check(name).map_err(Defect::NoPeerRole))
+    }
+
+    pub(crate) fn add_host(&self, host: ServerName<'static>) {
+        let hosts = &mut self.state().hosts;
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+
+    /// The reasons for which others would reject `leaf` when they dial this node.
+    pub(crate) fn server_defects(&self, leaf: &CertificateDer<'_>) -> Vec<Defect> {
+        let mut defects = Vec::new();
+        let serves = parse(leaf).and_then(|leaf| {
+            leaf.extended_key_usage().ok().flatten().map(|usage| usage.value.server_auth)
+        });
+        if serves == Some(false) {
+            defects.push(Defect::NoServerAuth);
+        }
+        if let Ok(parsed) = ParsedCertificate::try_from(leaf) {
+            for host in &self.state().hosts {
+                if let Err(rustls::Error::InvalidCertificate(problem)) =
+                    verify_server_name(&parsed, host)
+                {
+                    defects.push(Defect::from_error(&problem));
+                }
+            }
+        }
+        defects.extend(self.check_peer(common_name(leaf).as_deref()).err());
+        defects
+    }
+
+    /// Records the certificate with which a client has connected. A renewed certificate replaces the old one.
+    pub(crate) fn note_client(&self, leaf: &CertificateDer<'_>, now: Duration) {
+        let Some(parsed) = parse(leaf) else { return };
+        let certificate = Certificate::of(Kind::Client, &parsed);
+        // Other nodes report their certificates themselves.
+        let is_ignored = certificate.urgency(now) == Urgency::None
+            || (self.enforces_roles() && self.check_peer(common_name(leaf).as_deref()).is_ok());
+        let clients = &mut self.state().clients;
+        clients.remove(&certificate.name);
+        if !is_ignored && clients.len() < CLIENTS_MAX {
+            clients.insert(certificate.name.clone(), (certificate, now));
+        }
+    }
+
+    /// The expiring certificates of clients that have connected recently.
+    pub(crate) fn clients(&self, now: Duration) -> Vec<Certificate> {
+        let clients = &mut self.state().clients;
+        clients.retain(|_, (_, seen)| now.saturating_sub(*seen) < CLIENT_REMEMBERED_FOR);
+        clients.values().map(|(certificate, _)| certificate.clone()).collect()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no code under this lock panics")
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("enforces_roles", &self.enforces_roles()).finish()
+    }
+}

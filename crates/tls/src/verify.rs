@@ -1,0 +1,99 @@
+//! Wraps the verifiers of rustls to make their errors precise. A wrapper accepts exactly what the wrapped verifier accepts.
+
+use std::{iter, sync::Arc};
+
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::danger::{ClientCertVerified, ClientCertVerifier},
+};
+
+use crate::defect::Defect;
+
+/// A verifier whose errors carry a [`Defect`] where the error of rustls is vague.
+#[derive(Debug)]
+pub(crate) struct Explaining<V: ?Sized> {
+    pub(crate) inner: Arc<V>,
+    pub(crate) cas: Arc<[CertificateDer<'static>]>,
+}
+
+impl<V: ?Sized> Explaining<V> {
+    fn explain(
+        &self,
+        error: Error,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Error {
+        let Error::InvalidCertificate(problem) = &error else { return error };
+        let chain = iter::once(leaf).chain(intermediates);
+        let chain: Vec<_> = chain.map(|der| CertificateDer::from(der.as_ref())).collect();
+        match Defect::behind(problem, &chain, &self.cas) {
+            Some(defect) => CertificateError::Other(OtherError(Arc::new(defect))).into(),
+            None => error,
+        }
+    }
+}
+
+/// The methods that both verifier traits have.
+macro_rules! handshake_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let verified = self.inner.verify_tls12_signature(message, leaf, signature);
+            verified.map_err(|error| self.explain(error, leaf, &[]))
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let verified = self.inner.verify_tls13_signature(message, leaf, signature);
+            verified.map_err(|error| self.explain(error, leaf, &[]))
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.inner.supported_verify_schemes()
+        }
+    };
+}
+
+impl ServerCertVerifier for Explaining<dyn ServerCertVerifier> {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified = self.inner.verify_server_cert(leaf, intermediates, host, ocsp_response, now);
+        verified.map_err(|error| self.explain(error, leaf, intermediates))
+    }
+
+    handshake_signatures!();
+}
+
+impl ClientCertVerifier for Explaining<dyn ClientCertVerifier> {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.inner.verify_client_cert(leaf, intermediates, now);
+        verified.map_err(|error| self.explain(error, leaf, intermediates))
+    }
+
+    handshake_signatures!();
+}
