@@ -45,3 +45,22 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "The engine of {{ $labels.instance }} holds up writes" }
+      - alert: TinykvSchedulerHasNoLeader
+        # Only a leader exports pd_cluster_status. During an upgrade, an older leader does not export the first metric.
+        expr: max(tinykv_scheduler_is_leader) == 0 unless on() pd_cluster_status
+        for: 30s
+        labels: { severity: critical }
+        annotations: { summary: "Schedulers are running, but none is the leader" }
+      - alert: TinykvBackupsStopped
+        # The metric is 0 until the first backup. The range bridges a change of the scheduler leader.
+        expr: time() - (max(max_over_time(tinykv_backup_last_success_timestamp_seconds[1h])) > 0) > 30 * 3600
+        labels: { severity: warning }
+        annotations: { summary: "The last backup completed {{ $value | humanizeDuration }} ago" }
+      - alert: TinykvCertificateExpiresSoon
+        expr: tinykv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: { severity: warning }
+        annotations: { summary: "The {{ $labels.kind }} certificate {{ $labels.name }} on {{ $labels.instance }} has less than 30 days left" }
+      - alert: TinykvCertificateExpiryCritical
+        expr: tinykv_certificate_expiry_timestamp_seconds{kind=~"node|intermediate|ca"} - time() < 7 * 86400
+        labels: { severity: critical }
+        annotations: { summary: "The {{ $labels.kind }} certificate {{ $labels.name }} on {{ $labels.instance }} has expired or has less than 7 days left" }

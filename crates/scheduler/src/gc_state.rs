@@ -9,6 +9,7 @@ use types::{Bytes, TimeStamp};
 
 use crate::{
     Answer, Error, Now, Record, Result, Scheduler, ServiceSafePoint,
+    last_backup::LAST_BACKUP,
     safe_point::{GC_WORKER, NEVER, Wish},
 };
 
@@ -189,6 +190,9 @@ impl Scheduler {
 
 /// `gc_worker` is the txn safe point and no barrier.
 fn check_barrier_id(id: &[u8]) -> Result<()> {
+    if id == LAST_BACKUP {
+        return Err(Error::invalid("the barrier name tinykv-last-backup is reserved"));
+    }
     match id == GC_WORKER {
         true => Err(Error::invalid("no barrier may have the name gc_worker: it is reserved")),
         false => Ok(()),

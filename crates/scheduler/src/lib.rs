@@ -56,6 +56,7 @@ pub mod group;
 mod id_alloc;
 mod join;
 mod keyspace;
+mod last_backup;
 mod learning;
 mod level;
 mod mutants;

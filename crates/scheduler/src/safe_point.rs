@@ -12,6 +12,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use types::{Bytes, TimeStamp};
 
+use crate::last_backup::LAST_BACKUP;
+
 /// The service that advances the GC safe point.
 pub(crate) const GC_WORKER: &[u8] = b"gc_worker";
 
@@ -78,7 +80,7 @@ impl SafePoints {
     /// The wishes that have not expired, by the names of their services. Older clients move the GC safe point alone:
     /// `gc_worker` follows.
     fn alive(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
-        let alive = self.services.iter().filter(move |(_, wish)| now_seconds <= wish.expires_at);
+        let alive = self.wishes().filter(move |(_, wish)| now_seconds <= wish.expires_at);
         alive.map(move |(service, wish)| ServiceSafePoint {
             service: service.clone(),
             safe_point: match service == GC_WORKER {
@@ -89,9 +91,14 @@ impl SafePoints {
         })
     }
 
+    /// All entries except the time of the last backup, which is stored among them.
+    fn wishes(&self) -> impl Iterator<Item = (&Bytes, &Wish)> {
+        self.services.iter().filter(|(service, _)| *service != LAST_BACKUP)
+    }
+
     /// The services whose wishes have expired.
     pub(crate) fn expired(&self, now_seconds: u64) -> Vec<Bytes> {
-        let expired = self.services.iter().filter(|(_, wish)| wish.expires_at < now_seconds);
+        let expired = self.wishes().filter(|(_, wish)| wish.expires_at < now_seconds);
         expired.map(|(service, _)| service.clone()).collect()
     }
 }

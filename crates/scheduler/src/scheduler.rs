@@ -567,7 +567,11 @@ impl Scheduler {
         let now_seconds = self.expire_wishes(now);
         let services = &self.safe_points.services;
         let service = Bytes::copy_from_slice(service);
-        if ttl == 0 {
+        if service == crate::last_backup::LAST_BACKUP {
+            if 0 < ttl {
+                self.record_backup(now);
+            }
+        } else if ttl == 0 {
             if services.contains_key(&service) {
                 self.commit(Record::ServiceSafePointRemoved { service });
             }

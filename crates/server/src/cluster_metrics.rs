@@ -116,6 +116,22 @@ impl Regions {
 
 impl Collector for ClusterMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        // Every member exports this one, whether or not it leads.
+        let is_leader = f64::from(self.scheduler.check_leads().is_ok());
+        gauges(
+            &mut encoder,
+            "tinykv_scheduler_is_leader",
+            "1 if this scheduler is the leader and serves requests, else 0",
+            [(Vec::new(), is_leader)],
+        )?;
+        if let Some(last_ms) = self.ask(|scheduler, _| Ok(scheduler.last_backup_ms())) {
+            gauges(
+                &mut encoder,
+                "tinykv_backup_last_success_timestamp_seconds",
+                "Unix time at which the last backup completed, or 0 if none has",
+                [(Vec::new(), (last_ms.unwrap_or(0) / 1000) as f64)],
+            )?;
+        }
         let asked = self.ask(|scheduler, now| {
             let stores = scheduler.all_stores(StoreFilter::All)?.value;
             let replicas = scheduler.cluster_config()?.value.max_peer_count;

@@ -96,8 +96,8 @@ impl Entrance {
         let arrival = match (stream.is_tls(), security.takes_plain()) {
             (true, _) => {
                 let (name, rights) = (stream.peer_name(), rights.clone());
-                let (refused, takes_plain) = (Arc::clone(&self.refused), security.takes_plain());
-                Arrival::Tls(Caller(Arc::new(Known { name, from, rights, refused, takes_plain })))
+                let (refused, security) = (Arc::clone(&self.refused), security.clone());
+                Arrival::Tls(Caller(Arc::new(Known { name, from, rights, refused, security })))
             }
             (false, true) => Arrival::Plain,
             (false, false) => Arrival::Unwanted,
@@ -127,8 +127,8 @@ struct Known {
     from: SocketAddr,
     rights: Option<Arc<Rights>>,
     refused: Arc<Refused>,
-    /// Whether he could have come in plain text, too.
-    takes_plain: bool,
+    /// The TLS setup of this node.
+    security: Security,
 }
 
 impl Caller {
@@ -136,8 +136,8 @@ impl Caller {
     #[cfg(test)]
     pub(crate) fn anybody() -> Caller {
         let from = SocketAddr::from(([127, 0, 0, 1], 1));
-        let (refused, takes_plain) = (Arc::default(), false);
-        Caller(Arc::new(Known { name: None, from, rights: None, refused, takes_plain }))
+        let (refused, security) = (Arc::default(), Security::default());
+        Caller(Arc::new(Known { name: None, from, rights: None, refused, security }))
     }
 
     /// From whom this caller has a request that it passes on. `None`: from somebody in plain text.
@@ -146,9 +146,9 @@ impl Caller {
     /// Only nodes pass requests on, and plain text only where it is taken.
     fn sender(&self, said: &HeaderValue) -> Result<Option<Caller>, Status> {
         self.check(Role::Peer)?;
-        let Known { from, rights, refused, takes_plain, .. } = &*self.0;
+        let Known { from, rights, refused, security, .. } = &*self.0;
         let Some(name) = said.as_bytes().strip_prefix(BY_TLS) else {
-            return if *takes_plain { Ok(None) } else { Err(plain_text()) };
+            return if security.takes_plain() { Ok(None) } else { Err(plain_text()) };
         };
         let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
         Ok(Some(Caller(Arc::new(Known {
@@ -156,8 +156,13 @@ impl Caller {
             from: *from,
             rights: rights.clone(),
             refused: Arc::clone(refused),
-            takes_plain: *takes_plain,
+            security: security.clone(),
         }))))
+    }
+
+    /// The TLS setup of the node that the caller is connected to.
+    pub(crate) fn node_report(&self) -> Option<tls::Report> {
+        self.0.security.report()
     }
 
     /// Whether there is something that it may not do.

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod aside;
+mod certificates;
 mod cluster_metrics;
 pub mod config;
 mod convert;

@@ -21,9 +21,8 @@ use crate::{
     transport::{COUNTERS, Counter, Counters},
 };
 
-/// A registry that is read by many.
-#[derive(Clone)]
-pub(crate) struct Metrics(Arc<Registry>);
+/// The metrics of one port.
+pub(crate) struct Metrics(Registry);
 
 impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,7 +38,13 @@ impl Metrics {
         for part in parts {
             registry.register_collector(part);
         }
-        Metrics(Arc::new(registry))
+        Metrics(registry)
+    }
+
+    /// Adds the metrics of one more part.
+    pub(crate) fn with(mut self, part: impl Collector) -> Metrics {
+        self.0.register_collector(Box::new(part));
+        self
     }
 
     /// The text that a scraper gets.

@@ -12,6 +12,7 @@ use types::{ClusterId, Code, StoreId};
 use crate::{
     Config, StartError, StopCause,
     aside::Aside,
+    certificates,
     config::Machine,
     entrance::{Access, Entrance},
     listen::Phase,
@@ -133,6 +134,8 @@ pub struct Server {
     process: Process,
     /// Everything that serves, in no particular order.
     tasks: JoinSet<()>,
+    /// Reloads certificates and warns about them, until it is dropped.
+    monitor: JoinSet<()>,
     schedulers: Vec<SchedulerNode>,
     stores: Vec<StoreNode>,
 }
@@ -151,15 +154,23 @@ impl Server {
             check_data_dir(&config)?;
             let config = Arc::new(config);
             let access = config.security.access(config.storage.api)?;
+            // Started first, so that a store also warns while it waits for the scheduler.
+            let mut monitor = JoinSet::new();
+            monitor.spawn(certificates::monitor(access.security.clone()));
+            let has_tls = access.security.has_tls();
             let mut waiting = None;
             loop {
                 match Server::start_parts(&config, roles, &access).await {
-                    Err(error) if !roles.scheduler && waiting::may_pass(&error) => {
+                    Err(error) if !roles.scheduler && waiting::may_pass(&error, has_tls) => {
                         let begin = || Waiting::begin(Arc::new(RealClock::new()));
                         let waiting = waiting.get_or_insert_with(begin);
                         waiting.for_scheduler(&config, &access, error).await?;
                     }
-                    started => return started,
+                    Err(error) => return Err(error),
+                    Ok(mut server) => {
+                        server.monitor = monitor;
+                        return Ok(server);
+                    }
                 }
             }
         })
@@ -213,7 +224,11 @@ impl Server {
             store_addresses: stores.iter().filter_map(StoreNode::address).collect(),
             statuses: stores.iter().filter_map(StoreNode::status_addr).collect(),
         };
-        Ok(Server { ready, process, tasks, schedulers, stores })
+        let store_addresses = ready.store_addresses.iter().map(String::as_str);
+        for address in schedulers.iter().map(SchedulerNode::address).chain(store_addresses) {
+            access.security.advertise(address);
+        }
+        Ok(Server { ready, process, tasks, monitor: JoinSet::new(), schedulers, stores })
     }
 
     /// Where it listens.

@@ -27,8 +27,15 @@ const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_
 
 /// Whether a start that has failed like this may succeed later, without anybody changing it: the scheduler is not there, has no
 /// cluster yet, or is to be replaced by a newer version that has what was asked for.
-pub(crate) fn may_pass(error: &StartError) -> bool {
-    matches!(error.code(), Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported)
+///
+/// A store that has certificates also waits after a failed handshake. Both sides reload renewed certificates while they run,
+/// and a scheduler that stops during the handshake looks like one without TLS.
+pub(crate) fn may_pass(error: &StartError, has_tls: bool) -> bool {
+    match error.code() {
+        Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported => true,
+        Code::CertificateRefused | Code::TlsMismatch => has_tls,
+        _ => false,
+    }
 }
 
 /// A store that waits for its scheduler.
@@ -81,7 +88,7 @@ impl Waiting {
             let placement = Placement::remote(&config.scheduler.endpoints, &access.security)?;
             let asked = placement.cluster_state().await;
             match asked.map_err(StartError::from) {
-                Err(other) if may_pass(&other) => error = other,
+                Err(other) if may_pass(&other, access.security.has_tls()) => error = other,
                 // Anything else the start finds out again, and says with more words.
                 _ => return Ok(()),
             }
@@ -137,7 +144,9 @@ mod tests {
 
     #[test]
     fn only_what_may_pass_is_waited_for() {
-        let may_pass = |code| may_pass(&StartError::new(code, ""));
+        assert!(!may_pass(&StartError::new(Code::TlsMismatch, ""), false));
+        let may_pass = |code| may_pass(&StartError::new(code, ""), true);
+        assert!(may_pass(Code::CertificateRefused) && may_pass(Code::TlsMismatch));
         assert!(may_pass(Code::SchedulerUnreachable) && may_pass(Code::NotBootstrapped));
         for code in [
             Code::AddressInUse,

@@ -1,7 +1,10 @@
-//! Ports that take plain text from everybody who reaches them.
+//! How servers are secured: which ports accept plaintext, and which certificates are in use.
 
 use futures_util::future::join_all;
-use tls::Security;
+use proto::health::{HealthCheckRequest, health_client::HealthClient};
+use tls::{Report, Security};
+use tokio::time::timeout;
+use tonic::metadata::MetadataValue;
 use types::{Code, typed::Address};
 
 use super::{Client, MemberInfo, StoreInfo, dial, wire};
@@ -20,6 +23,27 @@ impl Client {
         ports.dedup();
         let asked = ports.into_iter().map(async |port| self.is_open(&port).await.then_some(port));
         join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Asks the stores or schedulers at `addresses` for their TLS setup. A result is `None` if the server does not respond,
+    /// is too old to report, or is not reached over TLS.
+    #[doc(hidden)]
+    pub async fn tls_reports(&self, addresses: &[String]) -> Vec<Option<Report>> {
+        join_all(addresses.iter().map(|address| self.tls_report(address))).await
+    }
+
+    async fn tls_report(&self, address: &str) -> Option<Report> {
+        if !self.security().has_tls() {
+            return None;
+        }
+        let within = self.inner.scheduler.timeout();
+        let way = dial::Way::to(address, within, self.security()).ok()?;
+        let mut request = tonic::Request::new(HealthCheckRequest::default());
+        request.metadata_mut().insert_bin(Report::METADATA_KEY, MetadataValue::from_bytes(b"1"));
+        let mut health = HealthClient::new(way.connect_lazy());
+        let response = timeout(within, health.check(request)).await.ok()?.ok()?;
+        let report = response.metadata().get_bin(Report::METADATA_KEY)?.to_bytes().ok()?;
+        Some(Report::decode(&String::from_utf8_lossy(&report)))
     }
 
     async fn is_open(&self, port: &str) -> bool {

@@ -90,6 +90,22 @@ impl TxnClient {
         Ok(smallest <= at.0 && safe_point.await?.safe_point <= at.0)
     }
 
+    /// Tells the scheduler that the backup taken at `at` has completed. The scheduler exports the time of the last report
+    /// as the metric `tinykv_backup_last_success_timestamp_seconds`.
+    ///
+    /// # Errors
+    /// The scheduler is unreachable.
+    pub async fn report_backup(&self, at: TimeStamp) -> Result<()> {
+        // The scheduler reserves this service id. An older one takes it for a barrier, which expires in a second.
+        let request = pdpb::UpdateServiceGcSafePointRequest {
+            header: None,
+            service_id: Bytes::from_static(b"tinykv-last-backup"),
+            ttl: 1,
+            safe_point: at.0,
+        };
+        self.client.inner.scheduler.update_service_gc_safe_point(request).await.map(drop)
+    }
+
     /// Takes the wish of `service` back.
     ///
     /// # Errors

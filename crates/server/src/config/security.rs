@@ -2,11 +2,15 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use tls::{Files, Security};
+use tls::{Files, PeerCheck, Security};
 use types::{ApiMode, Code};
 
 use super::SecuritySettings;
-use crate::{StartError, entrance::Access, rights::Rights};
+use crate::{
+    StartError,
+    entrance::Access,
+    rights::{Rights, Role},
+};
 
 impl SecuritySettings {
     /// Reads the certificates, if some are named. Clients may do without one of their own; the servers of a cluster refuse them.
@@ -14,6 +18,13 @@ impl SecuritySettings {
     /// # Errors
     /// They can't be used.
     pub fn open(&self) -> Result<Security, StartError> {
+        self.open_with(Security::open)
+    }
+
+    fn open_with(
+        &self,
+        open: impl FnOnce(Files) -> Result<Security, tls::Error>,
+    ) -> Result<Security, StartError> {
         let SecuritySettings { ca_path: ca, cert_path: cert, key_path: key, accept_plain, .. } =
             self;
         let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
@@ -26,8 +37,8 @@ impl SecuritySettings {
             }
         }
         let files = Files { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
-        let security = Security::open(files)
-            .map_err(|error| StartError::new(error.code(), error.to_string()))?;
+        let security =
+            open(files).map_err(|error| StartError::new(error.code(), error.to_string()))?;
         Ok(if *accept_plain { security.or_plain() } else { security })
     }
 
@@ -40,6 +51,20 @@ impl SecuritySettings {
             true => None,
             false => Some(Arc::new(Rights::open(&self.roles_path, api)?)),
         };
-        Ok(Access { security: self.open()?, rights })
+        let peers = rights.clone().map(|rights| -> PeerCheck {
+            Box::new(move |name| {
+                let checked = rights.check(name, Role::Peer);
+                // The TLS error adds its own code.
+                checked.map_err(|why| why.replace(&format!(" [{}]", Code::RoleMissing), ""))
+            })
+        });
+        let security = self.open_with(|files| Security::open_node(files, peers))?;
+        if security.has_tls() && rights.is_none() {
+            tracing::warn!(
+                "roles are not enforced, so every certificate of the CA has full access: set security.roles-path to the \
+                 roles.toml that `tinykv cert issue` writes"
+            );
+        }
+        Ok(Access { security, rights })
     }
 }

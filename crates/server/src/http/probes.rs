@@ -2,6 +2,8 @@
 //!
 //! Live: the process turns. Ready: it takes requests. `?verbose` gives one line per reason.
 
+use std::sync::Arc;
+
 use axum::{
     Router,
     extract::{Query, State},
@@ -12,18 +14,21 @@ use axum::{
 use serde::Deserialize;
 use tokio::sync::watch;
 
-use crate::{StopCause, listen::Phase, metrics::Metrics, server::Process};
+use crate::{
+    StopCause, certificates::CertificateMetrics, listen::Phase, metrics::Metrics, server::Process,
+};
 
 /// What the probes look at.
 #[derive(Clone, Debug)]
 pub(crate) struct Probes {
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: Arc<Metrics>,
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) stopped: watch::Receiver<Option<StopCause>>,
 }
 
 impl Probes {
     pub(crate) fn new(process: &Process, metrics: Metrics) -> Probes {
+        let metrics = Arc::new(metrics.with(CertificateMetrics(process.access.security.clone())));
         Probes { metrics, phase: process.phase(), stopped: process.stopped.subscribe() }
     }
 }

@@ -1,14 +1,20 @@
 //! `grpc.health.v1.Health`, on every gRPC port. client-go probes stores with it after a failed request.
+//!
+//! `tinykv status` also fetches a node's TLS report with a health check, because status ports are often not reachable.
 
 use futures_util::{StreamExt, stream};
 use proto::health::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
     health_server::Health,
 };
+use tls::Report;
 use tokio::sync::watch;
-use tonic::{Request, Response, Status, codegen::BoxStream};
+use tonic::{Request, Response, Status, codegen::BoxStream, metadata::MetadataValue};
 
-use crate::listen::{Phase, until_draining};
+use crate::{
+    entrance::Caller,
+    listen::{Phase, until_draining},
+};
 
 /// Says whether this process serves. It does until it drains.
 #[derive(Clone, Debug)]
@@ -40,11 +46,19 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
+        let wants_report = request.metadata().contains_key(Report::METADATA_KEY);
+        let caller = request.extensions().get::<Caller>().filter(|_| wants_report);
+        let report = caller.and_then(Caller::node_report);
         let service = request.into_inner().service;
         if !service.is_empty() && !self.services.contains(&service.as_str()) {
             return Err(Status::not_found(format!("there is no {service} here")));
         }
-        Ok(Response::new(self.status()))
+        let mut response = Response::new(self.status());
+        if let Some(report) = report {
+            let report = MetadataValue::from_bytes(report.encode().as_bytes());
+            response.metadata_mut().insert_bin(Report::METADATA_KEY, report);
+        }
+        Ok(response)
     }
 
     /// The status now, and once more when it changes; then the stream ends.

@@ -155,18 +155,19 @@ async fn who_has_no_certificate_of_the_authority_is_refused_and_hears_why() {
         (
             Some(foreign),
             Code::CertificateRefused,
-            "refuses this certificate: it is of another authority",
+            "refuses this certificate: it is of another authority, or an intermediate",
         ),
         (
             Some(ours.issue("late", Purpose::Client, yesterday)),
             Code::CertificateRefused,
-            "refuses this certificate: it has expired, or the clocks differ",
+            "refuses this certificate: it has expired (at ",
         ),
     ] {
         let error: Error = connect(&server, files).await.unwrap_err();
         let address = server.ready().scheduler.unwrap();
         let expected = format!("no scheduler answered: {address} {why}");
-        assert_eq!((error.to_string(), error.code()), (expected, code));
+        assert!(error.to_string().starts_with(&expected), "{error}");
+        assert_eq!(error.code(), code);
     }
     // People with a browser or curl.
     let ready = server.ready();
@@ -257,4 +258,126 @@ async fn certificates_and_their_authority_are_renewed_while_nodes_run() {
     let client = connect(&server, Some(after)).await.unwrap();
     until_replicated(&client, 2).await;
     works(&client, "c").await;
+}
+
+/// The value of the metric whose name and labels start with `series`.
+async fn metric(security: &Security, port: SocketAddr, series: &str) -> Option<f64> {
+    let text = ask(security, &port.to_string(), "GET /metrics", "", PATIENCE).await.unwrap().body;
+    text.lines().find(|line| line.starts_with(series))?.rsplit(' ').next()?.parse().ok()
+}
+
+/// Starts a store that has to wait for its scheduler. Returns its task, and the reason that its status port gives.
+async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, String) {
+    let security = config.security.open().unwrap();
+    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let status = free.local_addr().unwrap().to_string();
+    drop(free);
+    config.server.status_addr.clone_from(&status);
+    let start = Server::start(config, Roles { scheduler: false, store: true });
+    let store = tokio::spawn(async { start.await.unwrap() });
+    loop {
+        assert!(!store.is_finished(), "the store did not wait");
+        match ask(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await {
+            Ok(response) if response.body.contains("is starting") => return (store, response.body),
+            _ => tokio::task::yield_now().await,
+        }
+    }
+}
+
+/// Starts a scheduler with the certificate `files`. Returns it, and the settings for a store that joins it.
+async fn scheduler_with(authority: &Authority, files: CertificateFiles) -> (Server, Config) {
+    let mut store = config();
+    authority.protect(&mut store);
+    let mut scheduler = store.clone();
+    (scheduler.security.cert_path, scheduler.security.key_path) = (files.cert, files.key);
+    let scheduler =
+        Server::start(scheduler, Roles { scheduler: true, store: false }).await.unwrap();
+    store.scheduler.endpoints = vec![scheduler.ready().scheduler.unwrap().to_string()];
+    (scheduler, store)
+}
+
+#[tokio::test]
+async fn a_store_waits_until_the_schedulers_expired_certificate_is_renewed() {
+    let authority = Authority::new();
+    let expired = authority.issue("pd", Purpose::Node, today().start - DAY..today().start);
+    let (scheduler, store) = scheduler_with(&authority, expired).await;
+    let (store, why) = waiting_store(store).await;
+    assert!(why.contains("its certificate has expired"), "{why}");
+
+    let renewed = today().start..today().end + 9 * DAY;
+    authority.issue("pd", Purpose::Node, renewed.clone());
+    let store = tokio::time::timeout(PATIENCE, store).await.unwrap().unwrap();
+    let series = "tinykv_certificate_expiry_timestamp_seconds{kind=\"node\",name=\"pd\"}";
+    let expiry = metric(store.security(), scheduler.ready().scheduler.unwrap(), series).await;
+    assert_eq!(expiry, Some(renewed.end.as_secs() as f64));
+    for kind in ["node", "ca"] {
+        let series = format!("tinykv_certificate_expiry_timestamp_seconds{{kind=\"{kind}\"");
+        assert!(metric(store.security(), store.ready().status().unwrap(), &series).await.is_some());
+    }
+}
+
+#[tokio::test]
+async fn a_store_with_roles_does_not_join_a_scheduler_that_is_no_peer() {
+    let authority = Authority::new();
+    let files = authority.issue("pd", Purpose::Node, today());
+    let (_scheduler, mut store) = scheduler_with(&authority, files).await;
+    let roles = authority.dir().join("roles.toml");
+    std::fs::write(&roles, "node = 'peer'\npd = 'admin'\n").unwrap();
+    store.security.roles_path.clone_from(&roles);
+    let (store, why) = waiting_store(store).await;
+    assert!(why.contains("lacks the role peer") && why.contains("pd has admin"), "{why}");
+
+    std::fs::write(&roles, "node = 'peer'\npd = 'peer'\n").unwrap();
+    tokio::time::timeout(PATIENCE, store).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn the_time_of_the_last_backup_survives_a_change_of_leader() {
+    const LAST_BACKUP: &str = "tinykv_backup_last_success_timestamp_seconds{";
+    let authority = Authority::new();
+    let mut config = config();
+    authority.protect(&mut config);
+    config.node.schedulers = 3;
+    config.security.roles_path = authority.dir().join("roles.toml");
+    std::fs::write(&config.security.roles_path, "node = 'peer'\napp = 'write'\n").unwrap();
+    let server = Server::start(config, Roles::ALL).await.unwrap();
+    let files = authority.issue("app", Purpose::Client, today());
+    let client = connect(&server, Some(files)).await.unwrap();
+    let (security, ports) = (server.security(), server.ready().schedulers);
+    // The leader's port and its value of the metric.
+    let leader = async || loop {
+        for &port in &ports {
+            let leads = metric(security, port, "tinykv_scheduler_is_leader{").await.unwrap() == 1.0;
+            if let (true, Some(last)) = (leads, metric(security, port, LAST_BACKUP).await) {
+                return (port, last);
+            }
+        }
+    };
+
+    let at = client.timestamp().await.unwrap();
+    assert!(client.txn().hold_versions("tinykv-backup-a", at, DAY).await.unwrap());
+    assert_eq!(leader().await.1, 0.0, "a backup that only started does not count");
+    let before = RealClock::new().wall().as_secs() as f64;
+    client.txn().report_backup(at).await.unwrap();
+    // This also purges expired service safe points.
+    client.txn().release_versions("tinykv-backup-a").await.unwrap();
+    let (first, reported) = leader().await;
+    assert!(before <= reported, "{reported}");
+    let address = first.to_string();
+    let barriers = ask(security, &address, "GET /pd/api/v1/gc/safepoint", "", PATIENCE).await;
+    assert!(!barriers.unwrap().body.contains("backup"), "the report holds nothing back");
+
+    let handed_over = async {
+        loop {
+            match leader().await {
+                (port, last) if port != first => return last,
+                // This fails until the other members have caught up.
+                _ => drop(
+                    ask(security, &address, "POST /pd/api/v1/leader/resign", "", PATIENCE).await,
+                ),
+            }
+        }
+    };
+    assert_eq!(tokio::time::timeout(PATIENCE, handed_over).await.unwrap(), reported);
+    assert_eq!(metric(security, first, "tinykv_scheduler_is_leader{").await, Some(0.0));
 }

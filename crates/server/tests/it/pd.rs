@@ -306,10 +306,19 @@ async fn http_shares_the_port_with_grpc() {
 
 #[tokio::test]
 async fn every_metric_that_wakes_somebody_is_there() {
-    let server = cluster(ApiMode::V1).await;
-    let ready = server.ready();
-    let metrics =
-        http(ready.scheduler, "/metrics").await.1 + &http(ready.status(), "/metrics").await.1;
+    use crate::encrypted::{Authority, PATIENCE, config};
+
+    // Only a node with TLS has certificate metrics.
+    let (authority, mut config) = (Authority::new(), config());
+    authority.protect(&mut config);
+    config.storage.api = ApiMode::V1;
+    let server = Server::start(config, server::Roles::ALL).await.unwrap();
+    let mut metrics = String::new();
+    for port in [server.ready().scheduler, server.ready().status()] {
+        let port = port.unwrap().to_string();
+        let get = client::shell::http::ask(server.security(), &port, "GET /metrics", "", PATIENCE);
+        metrics += &get.await.unwrap().body;
+    }
     let rules = include_str!("../../../../docs/alerts.yml");
     let mut names = 0;
     for rule in rules.lines().filter_map(|line| line.trim().strip_prefix("expr: ")) {

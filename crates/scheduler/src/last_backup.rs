@@ -1,0 +1,26 @@
+//! When the last backup completed, for the alert that backups have stopped.
+//!
+//! A backup reports its completion by updating the service safe point [`LAST_BACKUP`]. The scheduler stores the time of the
+//! report as a service safe point that has already expired, and never purges it. The entry is therefore replicated and
+//! durable, and does not hold back garbage collection. An older scheduler in the same group reads the record, ignores the
+//! entry, and purges it when it leads.
+
+use types::{Bytes, TimeStamp};
+
+use crate::{Now, Record, Scheduler};
+
+/// The reserved service id. `client::TxnClient::report_backup` sends it.
+pub(crate) const LAST_BACKUP: &[u8] = b"tinykv-last-backup";
+
+impl Scheduler {
+    /// When the last backup completed, in milliseconds since the Unix epoch. `None` if none was reported.
+    pub fn last_backup_ms(&self) -> Option<u64> {
+        self.safe_points.services.get(LAST_BACKUP).map(|entry| entry.safe_point.physical_ms())
+    }
+
+    pub(crate) fn record_backup(&mut self, now: Now) {
+        let (service, safe_point) =
+            (Bytes::from_static(LAST_BACKUP), TimeStamp::compose(now.wall_ms, 0));
+        self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
+    }
+}
