@@ -9,7 +9,10 @@ use std::{
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 use runtime::{Clock as _, real::RealClock};
 use serde_json::json;
-use tls::authority::{self, Purpose, Wanted};
+use tls::{
+    Files, Kind, Security, Urgency,
+    authority::{self, Purpose, Wanted},
+};
 
 use super::{
     CliError, Format, Global,
@@ -67,8 +70,9 @@ enum CertCommand {
         /// Only keys that begin with this, for the roles read and write.
         #[arg(long, value_name = "KEY", value_parser = parse_key)]
         prefix: Option<Key>,
-        /// A name or address at which others dial the node; may be repeated. Its own machine needs none.
-        #[arg(long = "host", value_name = "HOST")]
+        /// A host name, IPv4 address or IPv6 address at which others dial the node, without a port. May be repeated. Loopback
+        /// addresses are always included.
+        #[arg(long = "host", value_name = "HOST", value_delimiter = ',')]
         hosts: Vec<String>,
         /// How long it is good.
         #[arg(long, value_name = "N", default_value_t = 1095, value_parser = value_parser!(u32).range(1..))]
@@ -124,11 +128,32 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             write_role(&roles, &wanted.name, role, prefix.as_ref()).map_err(|error| {
                 failed(tls::Error::new(format!("{}: {error}", roles.display())))
             })?;
+            if !global.quiet {
+                let files =
+                    Files { ca: dir.join("ca.pem"), cert: certificate.clone(), key: key.clone() };
+                io::stderr().lock().write_all(advice(files, &roles, now).as_bytes())?;
+            }
             vec![("cert", certificate), ("key", key), ("roles", roles)]
         }
     };
     io::stdout().lock().write_all(made(&files, global.output).as_bytes())?;
     Ok(())
+}
+
+/// What the operator needs to know about a certificate that was just issued.
+fn advice(files: Files, roles: &Path, now: Duration) -> String {
+    let mut text = format!(
+        "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; without it, every \
+         certificate has full access\n",
+        roles.display()
+    );
+    let report = Security::open(files).ok().and_then(|security| security.report());
+    for ca in report.unwrap_or_default().certificates {
+        if ca.kind == Kind::Ca && ca.urgency(now) != Urgency::None {
+            text += &format!("warning: {}: {}\n", ca.describe(now), ca.remedy());
+        }
+    }
+    text
 }
 
 /// What was made, as the options and settings that name it.

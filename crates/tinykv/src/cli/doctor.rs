@@ -26,7 +26,7 @@ use super::{
     data::{block_on, connect},
     output::{self, Align, Style, table},
     process::FILES_WARN,
-    status::{Facts, Status},
+    status::{Facts, Reports, Status, Warning},
 };
 
 /// How often each thing is measured that varies.
@@ -51,7 +51,7 @@ const DISK_WARN_BYTES: u64 = 1 << 30;
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "Looks at the limit of open files, the disk, the memory and the settings that `tinykv start` would have \
-    here; at the way to the cluster and its clock; and at what `tinykv status` finds. Exit codes: 0 if all is well, 8 if not."
+    here; at the certificates; at the way to the cluster and its clock; and at what `tinykv status` finds. Exit codes: 0 if all is well, 8 if not."
 )]
 pub(super) struct DoctorArgs {
     /// Folder of the data [default: ./tinykv-data].
@@ -103,14 +103,22 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
             "`tinykv config check FILE` shows every problem",
         )),
     }
-    match block_on(look_at_cluster(global)) {
+    // The local certificates are checked even if the cluster is unreachable, because they may be the cause.
+    let own = config::security(global).ok().and_then(|security| security.report());
+    let mut tls = Reports { own, nodes: Vec::new() };
+    match block_on(look_at_cluster(global, &mut tls)) {
         Ok(found) => findings.extend(found),
         // The settings say where the cluster is, and what is wrong with them was said above.
         Err(_) if config::client_settings(global).is_err() => {}
         // Somebody has pressed Ctrl-C.
         Err(error) if error.code().is_none() => return Err(error),
+        Err(error) if error.code() == Some(types::Code::SchedulerUnreachable) => {
+            let remedy = "check the addresses (-e HOST:PORT), and that a majority of the schedulers is running";
+            findings.push(Finding::bad("cluster", error.to_string(), remedy));
+        }
         Err(error) => findings.push(Finding::bad("cluster", error.to_string(), error.remedy())),
     }
+    findings.extend(judge_certificates(&tls, RealClock::new().wall()));
     let text = match global.output {
         Format::Json => {
             let line = |finding| serde_json::to_string(finding).expect("it is valid JSON") + "\n";
@@ -230,25 +238,49 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-async fn look_at_cluster(global: &Global) -> Result<Vec<Finding>, CliError> {
+/// Checks the cluster, and adds the reports of its nodes to `tls`.
+async fn look_at_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let (client, clock) = (connect(global).await?, RealClock::new());
-    let mut round_trips = Vec::new();
-    let mut scheduler_ms = 0;
-    for _ in 0..ROUNDS {
-        let began = clock.monotonic();
-        scheduler_ms = client.timestamp().await?.physical_ms();
-        round_trips.push(clock.monotonic().saturating_sub(began));
+    let mut facts = Facts::ask(global, &client).await?;
+    // Certificates get findings of their own, and are not repeated among the cluster's problems.
+    *tls = std::mem::take(&mut facts.tls);
+    let mut findings = Vec::new();
+    if facts.gives_timestamps {
+        let mut round_trips = Vec::new();
+        let mut scheduler_ms = 0;
+        for _ in 0..ROUNDS {
+            let began = clock.monotonic();
+            scheduler_ms = client.timestamp().await?.physical_ms();
+            round_trips.push(clock.monotonic().saturating_sub(began));
+        }
+        findings.push(judge_round_trip(median(round_trips)));
+        findings.push(judge_clock(clock.wall_ms(), scheduler_ms));
     }
-    let mut findings =
-        vec![judge_round_trip(median(round_trips)), judge_clock(clock.wall_ms(), scheduler_ms)];
-    let status = Status::new(&Facts::ask(global, &client).await?);
-    let remedy = "docs/OPERATIONS.md says what brings it back; `tinykv status` shows the whole";
+    let status = Status::new(&facts);
+    let remedy = "`tinykv status` shows the state of each store; check the processes, logs and disks of the affected nodes";
     findings
         .extend(status.problems().iter().map(|problem| Finding::bad("cluster", problem, remedy)));
     if status.problems().is_empty() {
         findings.push(Finding::good("cluster", "every key can be read and written"));
     }
     Ok(findings)
+}
+
+/// `now` is the time since the Unix epoch. There are no findings without TLS.
+fn judge_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
+    let finding = |warning: Warning| {
+        let remedy = warning
+            .remedy
+            .unwrap_or("replace the certificate and key files; running nodes reload them");
+        Finding::bad("tls", warning.found, remedy)
+    };
+    let mut findings: Vec<Finding> = tls.warnings(now).into_iter().map(finding).collect();
+    if let (true, Some(first)) = (findings.is_empty(), tls.first_to_expire()) {
+        findings.push(Finding::good("tls", first.describe(now)));
+    }
+    // Running without roles is a valid choice, and TiKV's behaviour.
+    findings.extend(tls.roles_warning().map(|warning| Finding { good: true, ..finding(warning) }));
+    findings
 }
 
 fn judge_round_trip(median: Duration) -> Finding {

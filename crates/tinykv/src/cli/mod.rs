@@ -4,6 +4,7 @@
 //! `run`. Errors are printed in one place, here.
 
 mod backup;
+mod barriers;
 mod cert;
 mod competition;
 mod config;
@@ -141,6 +142,8 @@ enum Command {
     Regions(regions::RegionsArgs),
     /// What is being done to regions; have something done.
     Operators(operators::OperatorsArgs),
+    /// List or remove GC barriers (service safe points).
+    Barriers(barriers::BarriersArgs),
     /// Look at this machine and the cluster, and say what to do.
     Doctor(doctor::DoctorArgs),
     /// The cluster's feature level; raising it ends an upgrade.
@@ -192,6 +195,7 @@ pub fn main() -> ExitCode {
         Command::Stores(args) => stores::run(global, args),
         Command::Regions(args) => regions::run(global, args),
         Command::Operators(args) => operators::run(global, args),
+        Command::Barriers(args) => barriers::run(global, args),
         Command::Doctor(args) => doctor::run(global, args),
         Command::Level(args) => level::run(global, args),
         Command::Scheduler(args) => scheduler::run(global, args),

@@ -7,6 +7,7 @@
 //!
 //! Asking (`facts.rs`), judging (`judge.rs`) and printing are apart, so that the wording is tested without a server.
 
+mod certificates;
 mod facts;
 mod judge;
 mod machines;
@@ -19,10 +20,12 @@ use serde::Serialize;
 
 use super::{
     CliError, Exit, Format, Global,
+    barriers::{self, Barrier},
     data::{block_on, connect},
     output::{self, Align, Style, count, table},
 };
 
+pub(super) use certificates::{Reports, Warning};
 pub(super) use facts::Facts;
 pub(super) use judge::is_served;
 
@@ -48,6 +51,10 @@ pub(super) struct Status {
     problems: Vec<String>,
     /// What is as good as it can be, or passes, and is worth knowing.
     notes: Vec<String>,
+    gc_barriers: Vec<Barrier>,
+    certificates: Vec<certificates::Listed>,
+    /// Whether every node has a roles file. `None` if that is unknown, for example without TLS.
+    roles_enforced: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -148,6 +155,7 @@ impl Status {
         if !self.stores.is_empty() {
             out.push_str(&self.stores_table());
         }
+        out.push_str(&barriers::show(&self.gc_barriers, Format::Table));
         for problem in &self.problems {
             out.push_str(&style.warning(&format!("! {problem}")));
             out.push('\n');
@@ -235,7 +243,7 @@ impl Status {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::{collections::BTreeMap, time::Duration};
 
     use client::{ClusterState, RegionInfo, StoreInfo, StoreState, StoreStats};
     use types::{
@@ -309,6 +317,9 @@ mod tests {
             obstacles: Vec::new(),
             open: Vec::new(),
             regions: regions.to_vec(),
+            down_after: Some(Duration::from_secs(30 * 60)),
+            barriers: Ok(Vec::new()),
+            tls: Reports::default(),
         }
     }
 
@@ -434,7 +445,7 @@ mod tests {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].0.state = StoreState::Offline;
         let regions = [region(1, Some(1), &[])];
-        let obstacles = vec!["store 3 can't leave".to_owned()];
+        let obstacles = vec![(StoreId(3), "store 3 can't leave".to_owned())];
         let stuck = Status::new(&Facts { obstacles, ..facts(stores.clone(), &regions) });
         assert_eq!(stuck.problems, ["store 3 can't leave"]);
         stores.push(store(4, 0));
@@ -497,9 +508,96 @@ mod tests {
     }
 
     #[test]
+    fn a_store_is_down_after_the_configured_time() {
+        let state = |silent_for_secs, down_after_secs| {
+            let mut facts = facts(vec![store(1, silent_for_secs)], &[]);
+            facts.down_after = Some(Duration::from_secs(down_after_secs));
+            Status::new(&facts).stores[0].state
+        };
+        assert_eq!([state(59, 60), state(61, 60), state(3600, 7200)], ["silent", "down", "silent"]);
+    }
+
+    #[test]
+    fn a_lost_only_replica_leads_to_recovery_and_not_to_another_store() {
+        let mut only = region(1, Some(1), &[]);
+        only.region.peers.truncate(1);
+        let advice = "only if that can never be: tinykv recover regions --without-store 1";
+
+        // A new store has the address of store 1, whose last heartbeat is still recent.
+        let mut stores = vec![store(1, 1), store(2, 0)];
+        stores[0].0.state = StoreState::Offline;
+        stores[1].0.address = stores[0].0.address.clone();
+        let mut replaced = facts(stores, std::slice::from_ref(&only));
+        replaced.obstacles.push((StoreId(1), "start another one".to_owned()));
+        let problems = Status::new(&replaced).problems.join("\n");
+        assert!(problems.contains(advice) && !problems.contains("another one"), "{problems}");
+
+        // The scheduler has restarted since store 1 was lost.
+        let mut forgotten = facts(vec![store(1, 0), store(2, 0)], &[only]);
+        forgotten.unreached.insert(StoreId(1), "Connection refused".to_owned());
+        assert!(!Status::new(&forgotten).problems.join("\n").contains("recover"));
+        forgotten.stores[0].0.last_heartbeat_ms = 0;
+        assert!(Status::new(&forgotten).problems.join("\n").contains(advice));
+    }
+
+    #[test]
+    fn barriers_are_listed_with_age_and_expiry() {
+        let ago = |seconds: u64| types::TimeStamp::compose(NOW - seconds * 1000, 0).0;
+        let response = serde_json::json!({ "service_gc_safe_points": [
+            { "service_id": "tinykv-backup-a", "safe_point": ago(3900), "expired_at": NOW / 1000 + 168_900 },
+            { "service_id": "cdc", "safe_point": ago(900_000), "expired_at": i64::MAX - 1 },
+            { "service_id": "gc_worker", "safe_point": 0, "expired_at": i64::MAX },
+        ] });
+        let mut facts =
+            facts(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
+        facts.barriers = Ok(barriers::parse(&response, NOW));
+        let status = Status::new(&facts);
+        assert!(status.healthy);
+        let text = status.to_text(Style::Plain);
+        insta::assert_snapshot!(text[text.find("GC BARRIER").unwrap()..], @r"
+        GC BARRIER       SAFE POINT          AGE      EXPIRES IN
+        cdc              462133657600000000  10d 10h  never
+        tinykv-backup-a  462368564838400000  1h 5m    1d 22h
+        · a GC barrier keeps old versions until it expires: remove one that is no longer needed with `tinykv barriers remove NAME`
+        ");
+        let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
+        let expected = serde_json::json!({
+            "name": "tinykv-backup-a", "safe_point": ago(3900), "age_seconds": 3900, "expires_in_seconds": 168_900,
+        });
+        assert_eq!(json["gc_barriers"][1], expected);
+    }
+
+    #[test]
+    fn a_certificate_is_a_note_in_its_last_month_and_a_problem_in_its_last_week() {
+        use tls::{Certificate, Kind, Report};
+        let status = |kind, days: u64| {
+            let mut report = Report::default();
+            report.enforces_roles = true;
+            let not_after = Duration::from_secs(NOW / 1000 + days * 86_400);
+            report.certificates.push(Certificate::new(kind, "n", not_after));
+            let mut facts =
+                facts(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
+            facts.tls.nodes =
+                ["store 1", "store 2"].map(|node| (node.to_owned(), report.clone())).into();
+            Status::new(&facts)
+        };
+        let counts = |kind, days| {
+            let status = status(kind, days);
+            (status.problems.len(), status.notes.len())
+        };
+        for kind in [Kind::Node, Kind::Intermediate, Kind::Ca] {
+            assert_eq!([31, 29, 6].map(|days| counts(kind, days)), [(0, 0), (0, 1), (1, 0)]);
+        }
+        assert_eq!([Kind::Client, Kind::OtherCa].map(|kind| counts(kind, 1)), [(0, 1); 2]);
+        let problem = &status(Kind::Node, 3).problems[0];
+        let expected = "node certificate \"n\" expires in 3 days (2025-11-25T08:26:40Z), reported by store 1, store 2: issue";
+        assert!(problem.starts_with(expected), "{problem}");
+    }
+
+    #[test]
     fn programs_get_one_object() {
         let status = status(vec![store(1, 4000)], &[region(1, Some(1), &[])]);
-        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region with fewer than 1 living replica"],"notes":[]}"#);
+        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a majority, and with no replica left: start store 1 or 2 or 3 again on its old data directory; only if that can never be: start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 living replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null}"#);
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         assert_eq!(json["stores"][0]["state"], "down");
         assert_eq!(json["regions"]["count"], 1);

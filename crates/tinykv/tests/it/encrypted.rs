@@ -19,7 +19,10 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     let folder = folder.path();
     let ok = |args: &[&str]| {
         let (code, stdout, stderr) = output(TINYKV, folder, args);
-        assert_eq!((code, stderr.as_str()), (0, ""), "{args:?}");
+        assert_eq!(code, 0, "{args:?}: {stderr}");
+        let note = "note: roles are not enforced unless every node sets security.roles-path";
+        let lines: Vec<bool> = stderr.lines().map(|line| line.starts_with(note)).collect();
+        assert_eq!(lines, vec![true; usize::from(args[1] == "issue")], "{args:?}: {stderr}");
         stdout
     };
     assert_eq!(ok(&["cert", "ca", "--dir", "tls"]), "tls/ca.pem\n");
@@ -28,6 +31,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     assert_eq!(node, "tls/node.pem\ntls/node-key.pem\ntls/roles.toml\n");
     ok(&[&issue[..], &["app", "--role", "write"]].concat());
     ok(&[&issue[..], &["look", "--role", "read"]].concat());
+    ok(&[&issue[..], &["ops", "--role", "admin"]].concat());
     let no_prefix = [&issue[..], &["some", "--role", "read", "--prefix", ""]].concat();
     let (code, _, stderr) = output(TINYKV, folder, &no_prefix);
     assert_eq!(code, 2);
@@ -55,7 +59,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     assert_eq!(run("look", &["regions"]).0, 0);
     let (code, status, _) = run("look", &["status"]);
     assert_eq!(code, 0, "{status}");
-    assert!(status.contains("healthy"), "{status}");
+    assert!(status.contains("healthy") && !status.contains("roles-path"), "{status}");
 
     assert!(run("look", &["scheduler"]).1.contains("leads"));
     assert_eq!(run("look", &["export", "all.jsonl"]).1, "1 key written\n");
@@ -63,6 +67,24 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     assert_eq!(run("app", &["backup", "backups"]).0, 0);
     assert_eq!(run("app", &["restore", "backups", "--prefix", "hello", "--to", "old"]).0, 0);
     assert_eq!(run("look", &["get", "old"]).1, "world\n");
+
+    // A barrier shows in the status, and only an admin removes it.
+    let name = "change feed/1?";
+    block_on(async {
+        let [ca, cert, key] =
+            ["ca", "app", "app-key"].map(|file| folder.join(format!("tls/{file}.pem")));
+        let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
+        let client = Client::with_security([endpoint], Options::default(), security).await.unwrap();
+        let (at, ttl) = (client.timestamp().await.unwrap(), std::time::Duration::from_secs(7200));
+        assert!(client.txn().hold_versions(name, at, ttl).await.unwrap());
+    });
+    let status = run("look", &["status"]).1;
+    assert!(status.contains(name) && status.contains("tinykv barriers remove NAME"), "{status}");
+    assert_eq!(run("app", &["barriers", "remove", name]).0, 7);
+    assert!(run("look", &["barriers"]).1.contains(name));
+    assert_eq!(run("ops", &["barriers", "remove", name]).0, 0);
+    assert!(!run("look", &["status"]).1.contains(name));
+    assert!(run("ops", &["barriers", "remove", name]).2.contains("no GC barrier is named"));
 
     let (code, _, stderr) = run("look", &["put", "hello", "you"]);
     assert_eq!(code, 7);
@@ -94,6 +116,60 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     command.env("TINYKV_SECURITY__CERT_PATH", "tls/look.pem");
     command.env("TINYKV_SECURITY__KEY_PATH", "tls/look-key.pem");
     assert_eq!(command.output().unwrap().stdout, b"world\n");
+}
+
+#[test]
+fn the_log_status_and_doctor_warn_about_expiry_and_missing_roles() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let run = |line: &str| output(TINYKV, folder, &line.split(' ').collect::<Vec<_>>());
+    assert_eq!(run("cert ca --dir . --days 20").0, 0);
+    let (_, _, stderr) = run("cert issue --dir . --name node --role peer --days 1");
+    assert!(stderr.contains("warning: CA certificate"), "{stderr}");
+    assert_eq!(run("cert issue --dir . --name app --role read --days 10").0, 0);
+    let start = "dev --memory --ca ca.pem --cert node.pem --key node-key.pem --config log.file=log";
+    let start: Vec<&str> = start.split(' ').chain(FREE).collect();
+    let (_cluster, ready) = Running::start(TINYKV, folder, &start);
+    let app = "--ca ca.pem --cert app.pem --key app-key.pem";
+    let connect = format!("{app} -e {}", ready["scheduler"].as_str().unwrap());
+
+    let expected = [
+        "node certificate \"node\" expires in",
+        "client certificate \"app\" expires in",
+        "CA certificate \"tinykv authority",
+        "roles are not enforced",
+        "security.roles-path",
+    ];
+    for command in ["status", "doctor"] {
+        let (code, text, _) = run(&format!("{command} {connect}"));
+        assert!(code == 8 && expected.iter().all(|part| text.contains(part)), "{text}");
+    }
+    let json = run(&format!("status -o json {connect}")).1;
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(json["roles_enforced"], false);
+    assert_eq!(json["certificates"][0]["reported_by"].as_array().unwrap().len(), 2, "{json}");
+    let wait_for_log = |part: &str| {
+        block_on(async {
+            let logged = async {
+                while !std::fs::read_to_string(folder.join("log"))
+                    .unwrap()
+                    .replace('\\', "")
+                    .contains(part)
+                {
+                    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+                }
+            };
+            tokio::time::timeout(std::time::Duration::from_secs(60), logged).await.expect(part);
+        });
+    };
+    expected.into_iter().for_each(wait_for_log);
+
+    // A certificate for clients cannot replace the node's.
+    assert_eq!(run("cert issue --dir . --name node --role read").0, 0);
+    wait_for_log(
+        "keeping the previous contents of the files: node.pem: the new certificate is for another purpose",
+    );
+    assert!(run(&format!("status {connect}")).1.contains(expected[0]));
 }
 
 const NODES: usize = 3;

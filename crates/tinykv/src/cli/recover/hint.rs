@@ -7,33 +7,52 @@ use types::{PeerRole, StoreId};
 
 use super::super::output::count;
 
-/// A sentence about the regions that can't decide anything because too many of their voters are not on stores of `present`; none
-/// if all can, or if no store is left from which they could be brought back.
+/// For each region without a quorum on the stores of `present`: its voters on other stores, and whether these are all of its
+/// voters.
+fn without_quorum<'a>(
+    regions: &'a [RegionInfo],
+    present: &'a BTreeSet<StoreId>,
+) -> impl Iterator<Item = (Vec<StoreId>, bool)> + 'a {
+    regions.iter().filter_map(|info| {
+        let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+        let (living, gone): (Vec<_>, Vec<_>) =
+            voters.map(|peer| peer.store_id).partition(|store| present.contains(store));
+        (!gone.is_empty() && living.len() <= gone.len()).then_some((gone, living.is_empty()))
+    })
+}
+
+/// The stores outside `present` whose absence leaves a region without a quorum.
+pub(in super::super) fn needed_stores(
+    regions: &[RegionInfo],
+    present: &BTreeSet<StoreId>,
+) -> BTreeSet<StoreId> {
+    without_quorum(regions, present).flat_map(|(gone, _)| gone).collect()
+}
+
+/// Advice for the regions that have no quorum on the stores of `present`. `None` if all regions have one.
 pub(in super::super) fn lost_majorities(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,
 ) -> Option<String> {
-    let (mut lost, mut absent) = (0, BTreeSet::new());
-    for info in regions {
-        let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let voters: Vec<StoreId> = voters.map(|peer| peer.store_id).collect();
-        let gone: Vec<StoreId> =
-            voters.iter().copied().filter(|store| !present.contains(store)).collect();
-        if voters.len() <= 2 * gone.len() {
-            lost += 1;
-            absent.extend(gone);
-        }
-    }
-    let names: Vec<String> = absent.iter().map(ToString::to_string).collect();
-    (0 < lost && !present.is_empty()).then(|| {
-        format!(
-            "{} without a majority: start store {} again; only if that can never be: tinykv recover regions \
-             --without-store {}",
-            count(lost, "region"),
-            names.join(" or "),
-            names.join(",")
-        )
-    })
+    let lost = without_quorum(regions, present).count();
+    let empty = without_quorum(regions, present).filter(|(_, is_empty)| *is_empty).count();
+    let regions_are = count(lost, "region");
+    let what = match (lost, empty) {
+        (0, _) => return None,
+        (_, 0) => format!("{regions_are} without a majority"),
+        _ if lost == empty => format!("{regions_are} without a majority, and with no replica left"),
+        _ => format!("{regions_are} without a majority, {empty} with no replica left"),
+    };
+    let names: Vec<String> =
+        needed_stores(regions, present).iter().map(ToString::to_string).collect();
+    let again = if empty == 0 { "again" } else { "again on its old data directory" };
+    // Recovery needs a store on which the regions can be recreated.
+    let first = if present.is_empty() { "start a new store, then run " } else { "" };
+    Some(format!(
+        "{what}: start store {} {again}; only if that can never be: {first}tinykv recover regions --without-store {}",
+        names.join(" or "),
+        names.join(",")
+    ))
 }
 
 #[cfg(test)]
@@ -54,7 +73,11 @@ mod tests {
         let regions = [region(&[1, 2, 3]), region(&[1, 4, 5])];
         let present = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
         assert_eq!(lost_majorities(&regions, &present(&[1, 3, 4, 5])), None);
-        assert_eq!(lost_majorities(&regions, &present(&[])), None);
+        let said = lost_majorities(&regions, &present(&[])).unwrap();
+        let advice = "start a new store, then run tinykv recover regions --without-store 1,2,3,4,5";
+        assert!(said.ends_with(advice), "{said}");
+        let said = lost_majorities(&regions, &present(&[2])).unwrap();
+        assert!(said.starts_with("2 regions without a majority, 1 with no replica left"), "{said}");
         let said = lost_majorities(&regions, &present(&[1, 4, 5])).unwrap();
         assert!(
             said.starts_with("1 region without a majority: start store 2 or 3 again"),

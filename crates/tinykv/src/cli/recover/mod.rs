@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 
 use super::{CliError, Global};
 
-pub(super) use hint::lost_majorities;
+pub(super) use hint::{lost_majorities, needed_stores};
 
 /// Arguments of `tinykv recover`.
 #[derive(Debug, Args)]

@@ -1,16 +1,23 @@
 //! What the scheduler knows of a cluster, and which stores answer here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use client::{
     Client, ClusterState, FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreState, StoreStats,
 };
 use runtime::{Clock as _, real::RealClock};
-use types::{Bytes, KeyRange, StoreId, TimeStamp};
+use types::{Bytes, KeyRange, StoreId, TimeStamp, typed};
 
-use super::super::{
-    CliError, Global,
-    pd::{self, Method},
+use super::{
+    super::{
+        CliError, Global,
+        barriers::{self, Barrier},
+        pd::{self, Method},
+    },
+    Reports,
 };
 
 /// Regions of one question to the scheduler.
@@ -41,11 +48,16 @@ pub(in super::super) struct Facts {
     /// Stores that do not answer this machine, and why not.
     pub(in super::super) unreached: BTreeMap<StoreId, String>,
     /// What keeps stores that were sent away from leaving, in the scheduler's words.
-    pub(in super::super) obstacles: Vec<String>,
+    pub(in super::super) obstacles: Vec<(StoreId, String)>,
     /// Ports on a network that take plain text.
     pub(in super::super) open: Vec<String>,
     /// All regions, in the order of their keys.
     pub(in super::super) regions: Vec<RegionInfo>,
+    /// The scheduler's `schedule.max-store-down-time`. `None` if it could not be read.
+    pub(in super::super) down_after: Option<Duration>,
+    /// The GC barriers, or why they could not be listed.
+    pub(in super::super) barriers: Result<Vec<Barrier>, String>,
+    pub(in super::super) tls: Reports,
 }
 
 impl Facts {
@@ -61,11 +73,27 @@ impl Facts {
         let infos = client.stores().await?;
         let mut unreached = client.unreached(&infos).await;
         unreached.extend(replaced(&infos));
-        let open = client.open_doors(&members, &infos).await;
+        // A single scheduler may advertise an address that this machine cannot dial, so it is asked at the endpoint.
+        let schedulers = members.iter().filter(|member| !away.contains_key(&member.id));
+        let schedulers = schedulers.filter_map(|member| {
+            let urls =
+                if members.len() == 1 { global.endpoints() } else { member.client_urls.clone() };
+            Some((format!("scheduler {}", member.id), urls.into_iter().next()?))
+        });
+        let reached = infos.iter().filter(|store| {
+            store.state != StoreState::Tombstone && !unreached.contains_key(&store.id)
+        });
+        let reached = reached.map(|store| (format!("store {}", store.id), store.address.clone()));
+        let (open, tls, down_after, barriers) = tokio::join!(
+            client.open_doors(&members, &infos),
+            tls_reports(client, reached.chain(schedulers).collect()),
+            max_store_down_time(global),
+            barriers::list(global, now_ms),
+        );
         let (mut stores, mut obstacles) = (Vec::new(), Vec::new());
         for store in infos {
             if store.state == StoreState::Offline {
-                obstacles.extend(obstacle(global, store.id).await);
+                obstacles.extend(obstacle(global, store.id).await.map(|why| (store.id, why)));
             }
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
@@ -85,6 +113,9 @@ impl Facts {
             obstacles,
             open,
             regions: all_regions(client).await?,
+            down_after,
+            barriers: barriers.map_err(|error| error.to_string()),
+            tls,
         })
     }
 
@@ -106,12 +137,40 @@ impl Facts {
         stores.filter(is_heard).map(|store| store.id).collect()
     }
 
+    /// The stores that are not known to be lost. A store is lost if it is silent, or if a new store has its address. A
+    /// scheduler forgets heartbeats when it restarts, so a store is also lost if it has sent none and is unreachable.
+    pub(in super::super) fn surviving(&self) -> BTreeSet<StoreId> {
+        let stores: Vec<StoreInfo> = self.stores.iter().map(|(store, _)| store.clone()).collect();
+        let replaced = replaced(&stores);
+        let mut surviving = self.heard();
+        for store in &stores {
+            let is_missing = store.last_heartbeat_ms == 0 && self.unreached.contains_key(&store.id);
+            if is_missing || replaced.contains_key(&store.id) {
+                surviving.remove(&store.id);
+            }
+        }
+        surviving
+    }
+
     /// The stores that are there for clients: the scheduler hears of them, and they answer here.
     pub(in super::super) fn present(&self) -> BTreeSet<StoreId> {
         let mut present = self.heard();
         present.retain(|store| !self.unreached.contains_key(store));
         present
     }
+}
+
+/// The TLS reports of this command and of `nodes`, which are pairs of name and address.
+async fn tls_reports(client: &Client, nodes: Vec<(String, String)>) -> Reports {
+    let (names, addresses): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
+    let reports = names.into_iter().zip(client.tls_reports(&addresses).await);
+    let nodes = reports.filter_map(|(name, report)| Some((name, report?))).collect();
+    Reports { own: client.security().report(), nodes }
+}
+
+async fn max_store_down_time(global: &Global) -> Option<Duration> {
+    let settings = pd::ask(global, Method::Get, "config/schedule").await.ok()?;
+    typed::duration(settings["max-store-down-time"].as_str()?).ok()
 }
 
 /// What keeps a store from leaving.

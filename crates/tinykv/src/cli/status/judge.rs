@@ -14,14 +14,11 @@ use types::{KeyMode, Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
 use super::{
     super::{
         output::{self, count},
-        recover::lost_majorities,
+        recover::{lost_majorities, needed_stores},
     },
     Facts, Member, Regions, Status, Store,
     machines::Machines,
 };
-
-/// After half an hour of silence a store counts as down, so that its replicas are replaced.
-const DOWN_AFTER_MS: u64 = 30 * 60_000;
 
 /// Below this share of free disk a store is named.
 const LOW_DISK: f64 = 0.05;
@@ -44,7 +41,11 @@ impl Status {
             .iter()
             .filter_map(|(info, stats)| store_problem(facts, info, stats))
             .collect();
-        problems.extend_from_slice(&facts.obstacles);
+        // A store that a region needs for its quorum cannot be drained, so the scheduler's advice would not work.
+        let surviving = facts.surviving();
+        let needed = needed_stores(&facts.regions, &surviving);
+        let obstacles = facts.obstacles.iter().filter(|(store, _)| !needed.contains(store));
+        problems.extend(obstacles.map(|(_, why)| why.clone()));
         problems.extend(facts.members.iter().filter_map(|member| {
             let why = facts.away.get(&member.id)?;
             Some(format!("scheduler {} does not answer: {why}", member.id))
@@ -59,7 +60,7 @@ impl Status {
             problems.push(format!("{} without a leader", count(regions.leaderless, "region")));
         }
         // Whether a store is lost is not decided by this machine's network.
-        problems.extend(lost_majorities(&facts.regions, &facts.heard()));
+        problems.extend(lost_majorities(&facts.regions, &surviving));
         if regions.unknown_ranges > 0 {
             let ranges = count(regions.unknown_ranges, "range");
             problems.push(format!("{ranges} of keys without a region that the scheduler knows"));
@@ -80,6 +81,19 @@ impl Status {
         notes.extend(leaving(facts, &held));
         notes.extend(versions(facts));
         notes.extend(open_doors(&facts.open));
+        let warnings = facts.tls.warnings(Duration::from_millis(facts.now_ms));
+        for warning in warnings.into_iter().chain(facts.tls.roles_warning()) {
+            if warning.is_critical { &mut problems } else { &mut notes }.push(warning.to_line());
+        }
+        match &facts.barriers {
+            Ok(barriers) if barriers.is_empty() => {}
+            Ok(_) => notes.push(
+                "a GC barrier keeps old versions until it expires: remove one that is no longer needed with `tinykv \
+                 barriers remove NAME`"
+                    .to_owned(),
+            ),
+            Err(why) => notes.push(format!("cannot list the GC barriers: {why}")),
+        }
         Status {
             cluster_id: facts.cluster_id,
             healthy: problems.is_empty(),
@@ -94,6 +108,9 @@ impl Status {
             regions,
             problems,
             notes,
+            gc_barriers: facts.barriers.clone().unwrap_or_default(),
+            certificates: facts.tls.listed(),
+            roles_enforced: facts.tls.enforce_roles(),
         }
     }
 }
@@ -151,16 +168,20 @@ fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, held: &Held) -> St
 
 /// One word for a store.
 fn store_state(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> &'static str {
+    // The configured time may be shorter than the interval between two heartbeats of a healthy store.
+    let is_away = facts.is_silent(store) || facts.unreached.contains_key(&store.id);
     match store.state {
         StoreState::Offline => "leaving",
         StoreState::Tombstone => "gone",
-        StoreState::Up => match facts.silence_ms(store) {
-            Some(silence) if DOWN_AFTER_MS <= silence => "down",
-            _ if facts.is_silent(store) => "silent",
-            _ if facts.unreached.contains_key(&store.id) => "unreached",
-            _ if stats.is_busy => "busy",
-            _ => "up",
-        },
+        StoreState::Up => {
+            match facts.silence_ms(store).map(Duration::from_millis).zip(facts.down_after) {
+                Some((silence, down_after)) if is_away && down_after < silence => "down",
+                _ if facts.is_silent(store) => "silent",
+                _ if facts.unreached.contains_key(&store.id) => "unreached",
+                _ if stats.is_busy => "busy",
+                _ => "up",
+            }
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod machines;
 mod page;
 mod schedulers;
 mod site;
+mod status;
 
 use std::{
     collections::BTreeSet,
@@ -26,6 +27,7 @@ const RECIPES: [&[(&str, Recipe)]; 6] = [
         ("Start and stop", machines::start_and_stop),
         ("Is it well?", machines::is_it_well),
         ("Alerts", machines::alerts),
+        ("Old versions", status::old_versions),
         ("Keyspaces", machines::keyspaces),
         ("Look and change", machines::look_and_change),
         ("Compaction", machines::compaction),
@@ -50,7 +52,7 @@ const RECIPES: [&[(&str, Recipe)]; 6] = [
 ];
 
 /// Sections that say how things are, and what other sections do about it.
-const DESCRIPTIONS: [&str; 5] = ["Install", "Logs", "Where replicas are", "Old versions", "Clocks"];
+const DESCRIPTIONS: [&str; 4] = ["Install", "Logs", "Where replicas are", "Clocks"];
 
 #[test]
 fn every_recipe_of_the_manual_has_a_test() {

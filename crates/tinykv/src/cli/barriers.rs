@@ -1,0 +1,140 @@
+//! `tinykv barriers`: lists and removes GC barriers, which are also called service safe points.
+
+use std::io::{self, Write as _};
+
+use clap::{Args, Subcommand};
+use runtime::{Clock as _, real::RealClock};
+use serde::Serialize;
+use serde_json::Value;
+use types::{Code, TimeStamp};
+
+use super::{
+    CliError, Format, Global,
+    data::block_on,
+    output::{Align, escape, table},
+    pd::{self, Method},
+};
+
+/// The entry that holds the txn safe point. It is not a barrier, and cannot be removed.
+const GC_WORKER: &str = "gc_worker";
+
+/// An expiry time after this one (the year 9999) means that the barrier never expires.
+const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
+
+/// Arguments of `tinykv barriers`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:\n  \
+    tinykv barriers               list the barriers\n  \
+    tinykv barriers remove NAME   remove one; needs the role admin\n\n\
+    A GC barrier (service safe point) stops garbage collection from removing the versions that a backup or another client \
+    still needs. Each backup leaves the barrier tinykv-backup-NAME for two days, so that the next backup can be incremental. \
+    After its removal, a running backup can fail, and the next backup may have to read all data.")]
+pub(super) struct BarriersArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Remove a barrier, so that garbage collection can advance past it.
+    Remove {
+        /// The name of the barrier.
+        name: String,
+    },
+}
+
+/// A GC barrier. This is also the JSON form, so fields are only ever added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Barrier {
+    name: String,
+    /// Garbage collection keeps the versions that a read at this timestamp needs.
+    safe_point: u64,
+    /// How far the safe point is in the past.
+    age_seconds: u64,
+    /// `None` if the barrier never expires.
+    expires_in_seconds: Option<u64>,
+}
+
+/// Runs `tinykv barriers`.
+pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
+    let barriers = block_on(list(global, RealClock::new().wall_ms()))?;
+    let Some(Action::Remove { name }) = args.action else {
+        return Ok(io::stdout().lock().write_all(show(&barriers, global.output).as_bytes())?);
+    };
+    // The table shows names escaped, so both spellings are accepted.
+    let is_named = |found: &&Barrier| found.name == name || escape(found.name.as_bytes()) == name;
+    let Some(barrier) = barriers.iter().find(is_named) else {
+        return Err(CliError::new(Code::InvalidRequest, format!("no GC barrier is named {name}"))
+            .with_cause("The name is misspelled, or the barrier has expired or was removed.")
+            .with_remedy("`tinykv barriers` lists the barriers"));
+    };
+    let encoded: String = barrier.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    block_on(pd::ask(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
+    if !global.quiet {
+        writeln!(io::stderr().lock(), "removed the GC barrier {name}")?;
+    }
+    Ok(())
+}
+
+/// Asks the scheduler for the barriers. The oldest comes first.
+pub(super) async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
+    Ok(parse(&pd::ask(global, Method::Get, "gc/safepoint").await?, now_ms))
+}
+
+/// Reads the response to `GET gc/safepoint`.
+pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
+    let barrier = |entry: &Value| {
+        let name = entry["service_id"].as_str().filter(|name| *name != GC_WORKER)?;
+        let safe_point = entry["safe_point"].as_u64()?;
+        let expires_at = entry["expired_at"].as_u64().filter(|at| *at <= NEVER_AFTER_SECONDS);
+        Some(Barrier {
+            name: name.to_owned(),
+            safe_point,
+            age_seconds: now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000,
+            expires_in_seconds: expires_at.map(|at| at.saturating_sub(now_ms / 1000)),
+        })
+    };
+    let entries = response["service_gc_safe_points"].as_array().into_iter().flatten();
+    let mut barriers: Vec<Barrier> = entries.filter_map(barrier).collect();
+    barriers.sort_by_key(|barrier| barrier.safe_point);
+    barriers
+}
+
+/// Formats barriers. The result is empty if there are none.
+pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
+    let row = |barrier: &Barrier, seconds: fn(u64) -> String| {
+        vec![
+            escape(barrier.name.as_bytes()),
+            barrier.safe_point.to_string(),
+            seconds(barrier.age_seconds),
+            barrier.expires_in_seconds.map_or_else(|| "never".to_owned(), seconds),
+        ]
+    };
+    match format {
+        Format::Json => {
+            let line = |barrier| serde_json::to_string(barrier).expect("it is valid JSON") + "\n";
+            barriers.iter().map(line).collect()
+        }
+        Format::Plain => {
+            let line = |barrier| row(barrier, |seconds| seconds.to_string()).join("\t") + "\n";
+            barriers.iter().map(line).collect()
+        }
+        Format::Table if barriers.is_empty() => String::new(),
+        Format::Table => {
+            let columns =
+                ["GC BARRIER", "SAFE POINT", "AGE", "EXPIRES IN"].map(|name| (name, Align::Left));
+            table(&columns, barriers.iter().map(|barrier| row(barrier, span)))
+        }
+    }
+}
+
+/// A duration in its two largest units.
+fn span(seconds: u64) -> String {
+    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    match (days, hours, minutes) {
+        (0, 0, 0) => format!("{seconds}s"),
+        (0, 0, _) => format!("{minutes}m {}s", seconds % 60),
+        (0, _, _) => format!("{hours}h {}m", minutes % 60),
+        _ => format!("{days}d {}h", hours % 24),
+    }
+}

@@ -1,0 +1,149 @@
+//! Merges the TLS reports of all nodes and of this command into findings for `status` and `doctor`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::Serialize;
+use tls::{Certificate, Kind, Report, Urgency};
+
+/// At most this many holders of a certificate are named in one line.
+const NAMED_MAX: usize = 3;
+
+/// The TLS setup of a cluster and of this command.
+#[derive(Clone, Debug, Default)]
+pub(in super::super) struct Reports {
+    /// `None` if this command uses no TLS.
+    pub(in super::super) own: Option<Report>,
+    /// The nodes that sent a report, each with a name such as `store 1`. Older versions send none.
+    pub(in super::super) nodes: Vec<(String, Report)>,
+}
+
+/// Something that an operator should know about certificates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in super::super) struct Warning {
+    /// Whether the cluster has stopped accepting connections, or will within days.
+    pub(in super::super) is_critical: bool,
+    pub(in super::super) found: String,
+    /// `None` if `found` includes the fix.
+    pub(in super::super) remedy: Option<&'static str>,
+}
+
+/// A certificate in the JSON form of `status`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Listed {
+    kind: &'static str,
+    name: String,
+    expires_ms: u64,
+    reported_by: Vec<String>,
+}
+
+impl Reports {
+    fn all(&self) -> impl Iterator<Item = (&str, &Report)> {
+        let nodes = self.nodes.iter().map(|(node, report)| (node.as_str(), report));
+        nodes.chain(self.own.iter().map(|report| ("this command", report)))
+    }
+
+    /// Every certificate once, with the processes that report it.
+    fn certificates(&self) -> BTreeMap<&Certificate, Vec<&str>> {
+        let mut found = BTreeMap::<&Certificate, Vec<&str>>::new();
+        for (holder, report) in self.all() {
+            for certificate in &report.certificates {
+                found.entry(certificate).or_default().push(holder);
+            }
+        }
+        // Nodes are each other's clients, and an operator may run commands with a node's certificate.
+        let nodes: Vec<_> = found.keys().copied().filter(|one| one.kind == Kind::Node).collect();
+        let own = self.own.iter().flat_map(|report| &report.certificates);
+        found.retain(|&one, _| {
+            let is_own = own.clone().any(|own| own == one);
+            let repeats = |node: &&Certificate| {
+                node.name == one.name && (!is_own || node.not_after == one.not_after)
+            };
+            one.kind != Kind::Client || !nodes.iter().any(repeats)
+        });
+        found
+    }
+
+    pub(super) fn listed(&self) -> Vec<Listed> {
+        let listed = |(certificate, holders): (&Certificate, Vec<&str>)| Listed {
+            kind: certificate.kind.label(),
+            name: certificate.name.clone(),
+            expires_ms: certificate.not_after.as_secs().saturating_mul(1000),
+            reported_by: holders.into_iter().map(str::to_owned).collect(),
+        };
+        self.certificates().into_iter().map(listed).collect()
+    }
+
+    /// The certificate that expires first.
+    pub(in super::super) fn first_to_expire(&self) -> Option<&Certificate> {
+        self.certificates().into_keys().min_by_key(|certificate| certificate.not_after)
+    }
+
+    /// Expiring, expired and defective certificates at `now`, a time since the Unix epoch.
+    pub(in super::super) fn warnings(&self, now: Duration) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        for (certificate, holders) in self.certificates() {
+            let urgency = certificate.urgency(now);
+            if urgency != Urgency::None {
+                let stops_nodes =
+                    matches!(certificate.kind, Kind::Node | Kind::Intermediate | Kind::Ca);
+                warnings.push(Warning {
+                    is_critical: stops_nodes && Urgency::Imminent <= urgency,
+                    found: format!(
+                        "{}, reported by {}",
+                        certificate.describe(now),
+                        named(&holders)
+                    ),
+                    remedy: Some(certificate.remedy()),
+                });
+            }
+        }
+        let mut defects = BTreeMap::<&str, Vec<&str>>::new();
+        for (holder, report) in self.all() {
+            for defect in &report.defects {
+                defects.entry(defect).or_default().push(holder);
+            }
+        }
+        // A defect may be harmless: a single node, for example, never dials another one.
+        warnings.extend(defects.into_iter().map(|(defect, holders)| Warning {
+            is_critical: false,
+            found: format!("{}: {defect}", named(&holders)),
+            remedy: None,
+        }));
+        warnings
+    }
+
+    /// Whether all nodes enforce roles. `None` if no node has reported.
+    pub(super) fn enforce_roles(&self) -> Option<bool> {
+        self.nodes.iter().map(|(_, report)| report.enforces_roles).min()
+    }
+
+    /// Names the nodes that have no roles file.
+    pub(in super::super) fn roles_warning(&self) -> Option<Warning> {
+        let open = self.nodes.iter().filter(|(_, report)| !report.enforces_roles);
+        let open: Vec<&str> = open.map(|(node, _)| node.as_str()).collect();
+        (!open.is_empty()).then(|| Warning {
+            is_critical: false,
+            found: format!(
+                "roles are not enforced on {}, so every certificate has full access",
+                named(&open)
+            ),
+            remedy: Some("set security.roles-path to the roles.toml that `tinykv cert issue` writes, and restart"),
+        })
+    }
+}
+
+impl Warning {
+    pub(super) fn to_line(&self) -> String {
+        match self.remedy {
+            Some(remedy) => format!("{}: {remedy}", self.found),
+            None => self.found.clone(),
+        }
+    }
+}
+
+fn named(holders: &[&str]) -> String {
+    match holders.split_at(holders.len().min(NAMED_MAX)) {
+        (named, []) => named.join(", "),
+        (named, more) => format!("{} and {} more", named.join(", "), more.len()),
+    }
+}

@@ -1,0 +1,47 @@
+//! The advice that `tinykv status` gives about lost stores and GC barriers.
+
+use super::{page::Section, site::Site};
+use crate::processes::{Running, TINYKV, output};
+
+/// Removes the barrier that a backup leaves.
+pub(super) fn old_versions(section: &Section, site: &mut Site) {
+    site.ok("tinykv backup for-a-barrier");
+    let barriers = site.ok("tinykv barriers -o plain");
+    let name = barriers.split('\t').next().unwrap();
+    assert!(name.starts_with("tinykv-backup-"), "{barriers}");
+    site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
+    assert_eq!(site.ok("tinykv barriers"), "");
+}
+
+#[test]
+fn status_follows_the_configured_down_time_and_names_recovery_for_a_lost_only_replica() {
+    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let start = |nth: usize, line: &str| {
+        Running::start(TINYKV, folders[nth].path(), &line.split(' ').collect::<Vec<_>>())
+    };
+    let (_scheduler, ready) = start(
+        0,
+        "start --roles scheduler --scheduler-addr 127.0.0.1:0 --config schedule.max-store-down-time=50ms",
+    );
+    let endpoint = ready["scheduler"].as_str().unwrap();
+    // A loopback address of its own keeps other tests from taking the port while the store is away.
+    let address = format!("{}:20160", crate::schedulers::own_host(171));
+    let store =
+        format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
+    let status = || output(TINYKV, folders[0].path(), &["status", "-e", endpoint]).1;
+    let wait_for = |what: &dyn Fn(&str) -> bool| {
+        assert!((0..1000).any(|_| what(&status())), "{}", status());
+    };
+
+    let (first, _) = start(1, &store);
+    // The store's first heartbeat brings its disk size.
+    wait_for(&|text| text.contains("healthy") && text.contains("B / "));
+    assert!(!status().contains(" down "), "a store that responds is not down");
+    drop(first);
+    wait_for(&|text| text.contains(" down "));
+
+    let _empty = start(2, &store);
+    let text = status();
+    assert!(text.contains("no replica left") && text.contains("tinykv recover regions"), "{text}");
+    assert!(!text.contains("start another one"), "{text}");
+}
