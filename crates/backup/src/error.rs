@@ -44,6 +44,9 @@ pub enum Error {
     /// The cluster has data where the backup goes.
     #[error("the cluster has {} already, and not as the backup has it", display(.0))]
     Occupied(Bytes),
+    /// The backup holds keys for which the cluster has no matching keyspace.
+    #[error("{0}")]
+    NoDestination(String),
     /// Versions were removed that the backup still needed.
     #[error("the versions of the backup's moment are gone")]
     Outdated,
@@ -68,7 +71,7 @@ impl Error {
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) => Code::BackupNotFound,
             Error::InUse(_) => Code::BackupInUse,
-            Error::Occupied(_) => Code::RestoreOccupied,
+            Error::Occupied(_) | Error::NoDestination(_) => Code::RestoreOccupied,
             Error::Outdated => Code::BackupOutdated,
         }
     }

@@ -11,6 +11,7 @@
 //! | `cut.rs` | where a piece ends, so that a change moves few of them |
 //! | `manifest.rs` | what a backup consists of, and what is still to be read |
 //! | `target.rs` | where restored pairs go, and what has to change there |
+//! | `routes.rs` | which keyspace of a backup goes to which keyspace of a cluster |
 //! | `retention.rs` | what is removed when backups have grown old |
 //! | `pages.rs`, `rate.rs` | how much is read at once, and how fast |
 //! | `shell/` | reads and writes clusters and places |
@@ -29,11 +30,12 @@ mod pages;
 mod piece;
 mod rate;
 mod retention;
+mod routes;
 mod shell;
 mod target;
 
 pub use error::{Error, Result};
-pub use manifest::{Head, Manifest, Section, Space};
+pub use manifest::{Head, KeyForm, Manifest, Section, Space};
 pub use piece::{Piece, PieceId};
 pub use shell::{
     BackupDone, BackupOptions, Damage, Extent, Folder, Objects, Pairs, Place, Progress, Pruned,

@@ -4,16 +4,24 @@
 //! timestamp, of raw data a region as it was at one moment. While a backup is under way each section that is done is a file
 //! of its own, in the form of a manifest with this section alone. Whoever goes on with it reads them and looks for the gaps.
 
+use client::{Keyspace, KeyspaceState, keyspace};
 use types::{
-    ApiMode, Bytes, Cf, ClusterId, KeyRange, TimeStamp,
+    ApiMode, Bytes, Cf, ClusterId, KeyMode, KeyRange, TimeStamp,
     codec::{self, DecodeError, Reader, Writer},
     timestamp::utc,
 };
 
 use crate::piece::{Piece, PieceId};
 
-/// The version of the files that this code writes, and the newest one that it reads.
-const VERSION: u8 = 1;
+/// The form of a backup's keys. The discriminant is the version of the manifest's format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyForm {
+    /// Keys have no keyspace prefix. Of a v2 cluster, such a backup holds only the keyspace `DEFAULT`.
+    User = 1,
+    /// Keys of a v2 cluster with their prefixes. The backup holds every keyspace and the SQL keys.
+    Full = 2,
+}
 
 /// Keys that are in one order, and that no others are between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +36,14 @@ impl Space {
     /// The raw ones. They are read together.
     pub const RAW: [Space; 3] =
         [Space::Raw(Cf::Default), Space::Raw(Cf::Lock), Space::Raw(Cf::Write)];
+
+    /// Whether the keys are raw or transactional.
+    pub fn kind(self) -> KeyMode {
+        match self {
+            Space::Txn => KeyMode::Txn,
+            Space::Raw(_) => KeyMode::Raw,
+        }
+    }
 
     fn to_byte(self) -> u8 {
         match self {
@@ -53,9 +69,35 @@ pub struct Head {
     pub api: ApiMode,
     /// The moment of transactional data. Raw data were read at or after it.
     pub at: TimeStamp,
+    /// Whether keys have their keyspace prefix.
+    pub keys: KeyForm,
 }
 
 impl Head {
+    /// The head of a new backup.
+    pub fn new(cluster: ClusterId, api: ApiMode, at: TimeStamp) -> Head {
+        let keys = if api == ApiMode::V2 { KeyForm::Full } else { KeyForm::User };
+        Head { cluster, api, at, keys }
+    }
+
+    /// Whether the backup lacks the SQL keys and every keyspace except `DEFAULT`, as format 1 does in API mode v2.
+    pub fn is_partial(&self) -> bool {
+        self.api == ApiMode::V2 && self.keys == KeyForm::User
+    }
+
+    /// Whether both backups are of one cluster and have the same form of keys.
+    pub(crate) fn is_compatible(&self, other: &Head) -> bool {
+        (self.cluster, self.api, self.keys) == (other.cluster, other.api, other.keys)
+    }
+
+    /// The ranges that the sections of a finished backup cover.
+    pub(crate) fn ranges(&self, kind: KeyMode) -> Vec<KeyRange> {
+        match self.keys {
+            KeyForm::User => vec![KeyRange::all()],
+            KeyForm::Full => keyspace::data_ranges(kind),
+        }
+    }
+
     /// The name of the backup: the moment in UTC, `20260131-081500-123`. Names are in the order of time.
     pub fn name(&self) -> String {
         let ms = self.at.physical_ms();
@@ -73,7 +115,7 @@ impl Head {
 pub struct Section {
     /// Which keys.
     pub space: Space,
-    /// From where to where, as users have them. Keys that no piece has did not exist.
+    /// The key range, in the backup's [`KeyForm`]. Keys that no piece has did not exist.
     pub range: KeyRange,
     /// Raw data: when they were like this, by the clock of the machine that read them, in milliseconds since 1970.
     pub read_at_ms: u64,
@@ -88,12 +130,14 @@ pub struct Manifest {
     pub head: Head,
     /// They, in order.
     pub sections: Vec<Section>,
+    /// The cluster's keyspaces by id, if keys have their prefixes.
+    pub keyspaces: Vec<Keyspace>,
 }
 
 impl Manifest {
     /// Nothing is read yet.
     pub fn new(head: Head) -> Manifest {
-        Manifest { head, sections: Vec::new() }
+        Manifest { head, sections: Vec::new(), keyspaces: Vec::new() }
     }
 
     /// Adds sections that were read.
@@ -104,19 +148,8 @@ impl Manifest {
 
     /// What of a space no section has.
     pub fn gaps(&self, space: Space) -> Vec<KeyRange> {
-        let mut gaps = Vec::new();
-        let mut reached = Bytes::new();
-        for Section { range, .. } in self.sections.iter().filter(|part| part.space == space) {
-            if reached < range.start {
-                gaps.push(KeyRange { start: reached, end: range.start.clone() });
-            }
-            if range.end.is_empty() {
-                return gaps;
-            }
-            reached = range.end.clone();
-        }
-        gaps.push(KeyRange { start: reached, end: Bytes::new() });
-        gaps
+        let sections = self.sections.iter().filter(|section| section.space == space);
+        subtract(&self.head.ranges(space.kind()), sections.map(|section| &section.range))
     }
 
     /// What is wrong with it as a finished backup, if something is.
@@ -125,6 +158,9 @@ impl Manifest {
             return Some("some of the keys are in two of its sections");
         }
         let mut spaces: Vec<Space> = self.sections.iter().map(|section| section.space).collect();
+        if self.head.keys == KeyForm::Full {
+            spaces = [&[Space::Txn][..], &Space::RAW].concat();
+        }
         spaces.dedup();
         let has_gaps = spaces.iter().any(|&space| !self.gaps(space).is_empty());
         has_gaps.then_some("some of the keys are in none of its sections")
@@ -146,7 +182,7 @@ impl Manifest {
 
     /// The file.
     pub fn encode(&self) -> Vec<u8> {
-        let Head { cluster, api, at } = self.head;
+        let Head { cluster, api, at, keys } = self.head;
         let mut out = Writer::new();
         out.u64(cluster.0).u8(api.to_byte()).u64(at.0).u64(self.sections.len() as u64);
         for Section { space, range, read_at_ms, pieces } in &self.sections {
@@ -159,8 +195,12 @@ impl Manifest {
                 out.bytes(start).u64(*pairs).u64(*bytes);
             }
         }
+        if keys == KeyForm::Full {
+            out.u64(self.keyspaces.len() as u64);
+            self.keyspaces.iter().for_each(|keyspace| put_keyspace(&mut out, keyspace));
+        }
         let mut file = Vec::new();
-        codec::put_record(&mut file, VERSION, &out.finish());
+        codec::put_record(&mut file, keys as u8, &out.finish());
         file
     }
 
@@ -170,9 +210,11 @@ impl Manifest {
     /// It is damaged, or of a later release.
     pub fn decode(file: &[u8]) -> Result<Manifest, DecodeError> {
         let (version, payload, read) = codec::get_record(file)?;
-        if VERSION < version {
-            return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
-        }
+        let keys = match version {
+            ..=1 => KeyForm::User,
+            2 => KeyForm::Full,
+            _ => return Err(DecodeError::Newer { found: version.into(), known: 2 }),
+        };
         if read != file.len() {
             return Err(DecodeError::Invalid("end of a manifest"));
         }
@@ -181,10 +223,16 @@ impl Manifest {
             cluster: ClusterId(reader.u64()?),
             api: ApiMode::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("API mode"))?,
             at: TimeStamp(reader.u64()?),
+            keys,
         };
         let mut manifest = Manifest::new(head);
         for _ in 0..reader.u64()? {
             manifest.sections.push(section(&mut reader)?);
+        }
+        if keys == KeyForm::Full {
+            for _ in 0..reader.u64()? {
+                manifest.keyspaces.push(get_keyspace(&mut reader)?);
+            }
         }
         reader.finish()?;
         match manifest.is_in_order() {
@@ -192,6 +240,23 @@ impl Manifest {
             false => Err(DecodeError::Invalid("order of sections")),
         }
     }
+}
+
+/// The parts of `ranges` that `covered` leaves out. Both are sorted and free of overlaps.
+pub(crate) fn subtract<'a>(
+    ranges: &[KeyRange],
+    covered: impl IntoIterator<Item = &'a KeyRange>,
+) -> Vec<KeyRange> {
+    let (mut gaps, mut reached) = (Vec::new(), Some(Bytes::new()));
+    for range in covered {
+        if let Some(start) = reached.filter(|reached| *reached < range.start) {
+            gaps.push(KeyRange { start, end: range.start.clone() });
+        }
+        reached = Some(range.end.clone()).filter(|end| !end.is_empty());
+    }
+    gaps.extend(reached.map(|start| KeyRange { start, end: Bytes::new() }));
+    let parts = ranges.iter().flat_map(|range| gaps.iter().map(|gap| gap.intersect(range)));
+    parts.filter(|part| !part.is_empty()).collect()
 }
 
 /// Cuts ranges at those of `bounds`, which are in order, that lie inside of them.
@@ -227,12 +292,37 @@ fn section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
     }
 }
 
+fn put_keyspace(out: &mut Writer, keyspace: &Keyspace) {
+    out.u32(keyspace.id).bytes(keyspace.name.as_bytes()).u8(keyspace.state.to_byte());
+    out.u64(keyspace.config.len() as u64);
+    for (name, value) in &keyspace.config {
+        out.bytes(name.as_bytes()).bytes(value.as_bytes());
+    }
+}
+
+fn get_keyspace(reader: &mut Reader<'_>) -> Result<Keyspace, DecodeError> {
+    let mut found = Keyspace::new(reader.u32()?, reader.text()?);
+    if keyspace::ID_MAX < found.id {
+        return Err(DecodeError::Invalid("keyspace id"));
+    }
+    found.state =
+        KeyspaceState::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("keyspace state"))?;
+    for _ in 0..reader.u64()? {
+        found.config.insert(reader.text()?, reader.text()?);
+    }
+    Ok(found)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const HEAD: Head =
-        Head { cluster: ClusterId(7), api: ApiMode::V2, at: TimeStamp(1_769_847_300_123 << 18) };
+    const HEAD: Head = Head {
+        cluster: ClusterId(7),
+        api: ApiMode::V1,
+        at: TimeStamp(1_769_847_300_123 << 18),
+        keys: KeyForm::User,
+    };
 
     fn section(space: Space, start: &'static str, end: &'static str) -> Section {
         Section { space, range: KeyRange::new(start, end), read_at_ms: 0, pieces: Vec::new() }
@@ -257,6 +347,18 @@ mod tests {
         assert_eq!(manifest.flaw(), None);
         manifest.sections.remove(1);
         assert!(manifest.flaw().is_some());
+    }
+
+    #[test]
+    fn a_v2_backup_must_cover_every_data_range() {
+        let mut manifest = Manifest::new(Head::new(HEAD.cluster, ApiMode::V2, HEAD.at));
+        manifest.extend([section(Space::Txn, "m", "n"), section(Space::Txn, "x", "x5")]);
+        let gaps = [KeyRange::new("t", "u"), KeyRange::new("x5", "y")];
+        assert_eq!(manifest.gaps(Space::Txn), gaps);
+        manifest.extend(gaps.map(|range| Section { range, ..section(Space::Txn, "", "") }));
+        assert!(manifest.flaw().is_some(), "the raw keys are missing");
+        manifest.extend(Space::RAW.map(|space| section(space, "r", "s")));
+        assert_eq!(manifest.flaw(), None);
     }
 
     #[test]

@@ -45,12 +45,12 @@ mod tests {
     }
 
     fn backup(ms: u64, ids: &[u8]) -> Manifest {
-        let head = Head { cluster: ClusterId(1), api: ApiMode::V1, at: TimeStamp::compose(ms, 0) };
+        let head = Head::new(ClusterId(1), ApiMode::V1, TimeStamp::compose(ms, 0));
         let piece = |&number| Piece { id: id(number), start: "a".into(), pairs: 1, bytes: 1 };
         let pieces = ids.iter().map(piece).collect();
         let range = KeyRange::all();
         let section = Section { space: Space::Txn, range, read_at_ms: 0, pieces };
-        Manifest { head, sections: vec![section] }
+        Manifest { sections: vec![section], ..Manifest::new(head) }
     }
 
     #[test]

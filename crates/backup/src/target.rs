@@ -59,12 +59,11 @@ pub(crate) struct Step {
     pub(crate) piece: Option<Piece>,
 }
 
-/// The steps that together are `wanted`.
-pub(crate) fn steps(manifest: &Manifest, wanted: &KeyRange) -> Vec<Step> {
+/// One step for each piece and each empty section, sorted by space and key.
+pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     let mut steps = Vec::new();
     for section in &manifest.sections {
         let mut add = |range: KeyRange, piece: Option<&Piece>| {
-            let range = range.intersect(wanted);
             if !range.is_empty() {
                 steps.push(Step { space: section.space, range, piece: piece.cloned() });
             }
@@ -81,6 +80,17 @@ pub(crate) fn steps(manifest: &Manifest, wanted: &KeyRange) -> Vec<Step> {
         }
     }
     steps
+}
+
+/// The sorted `steps` of one space, narrowed to `range`.
+pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step> {
+    let ends_before = |step: &Step| !step.range.end.is_empty() && step.range.end <= range.start;
+    let first = steps
+        .partition_point(|step| step.space < space || (step.space == space && ends_before(step)));
+    let narrowed = steps[first..]
+        .iter()
+        .map(|step| Step { range: step.range.intersect(range), ..step.clone() });
+    narrowed.take_while(|step| step.space == space && !step.range.is_empty()).collect()
 }
 
 /// What has to change so that a range has what it should.
@@ -153,7 +163,7 @@ mod tests {
 
     #[test]
     fn steps_leave_no_key_out_and_name_none_twice() {
-        let head = Head { cluster: ClusterId(1), api: ApiMode::V1, at: TimeStamp(1) };
+        let head = Head::new(ClusterId(1), ApiMode::V1, TimeStamp(1));
         let piece = |start: &'static str| Piece {
             id: PieceId::of(start.as_bytes()),
             start: start.into(),
@@ -168,9 +178,10 @@ mod tests {
         };
         let sections =
             vec![section("", "f", vec![piece(""), piece("d")]), section("f", "", vec![])];
-        let manifest = Manifest { head, sections };
+        let manifest = Manifest { sections, ..Manifest::new(head) };
         let steps = |start: &'static str, end: &'static str| -> Vec<(KeyRange, Option<Bytes>)> {
-            let steps = steps(&manifest, &KeyRange::new(start, end)).into_iter();
+            let steps =
+                within(&steps(&manifest), Space::Txn, &KeyRange::new(start, end)).into_iter();
             steps.map(|step| (step.range, step.piece.map(|piece| piece.start))).collect()
         };
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);

@@ -7,7 +7,7 @@
 //!
 //! All three keep the order of user keys.
 
-use types::{ApiMode, ApiVersion, Bytes, KeyRange, key};
+use types::{ApiMode, ApiVersion, Bytes, KeyMode, KeyRange, key};
 
 /// The first byte of raw keys in API V2.
 const RAW_PREFIX: u8 = b'r';
@@ -56,6 +56,14 @@ impl KeyLayout {
         match mode {
             ApiMode::V1 | ApiMode::V1Ttl => KeyLayout::TxnV1,
             ApiMode::V2 => KeyLayout::TxnV2 { keyspace: DEFAULT_KEYSPACE },
+        }
+    }
+
+    /// The layout of one kind of keys in a keyspace of a v2 cluster.
+    pub fn in_keyspace(kind: KeyMode, keyspace: u32) -> KeyLayout {
+        match kind {
+            KeyMode::Raw => KeyLayout::RawV2 { keyspace },
+            KeyMode::Txn => KeyLayout::TxnV2 { keyspace },
         }
     }
 

@@ -19,11 +19,11 @@ use super::{
     Progress, Repository,
     base::{Base, Extent},
     hold::{HELD_FOR, HELD_FOR_NEXT, Hold},
-    patience::Patience,
+    patience::{Patience, insist},
     walk::{Source, Walk},
 };
 use crate::{
-    Error, Head, Manifest, PieceId, Result, Section, Space,
+    Error, Head, KeyForm, Manifest, PieceId, Result, Section, Space,
     cut::{Cut, Cutter},
     manifest::cut_at,
     piece::{self, Piece},
@@ -74,7 +74,7 @@ pub async fn back_up(
     options: &BackupOptions,
     progress: &Progress,
 ) -> Result<BackupDone> {
-    repository.alone(make(client, repository, options, progress)).await
+    repository.alone(make(&client.with_full_keys(), repository, options, progress)).await
 }
 
 async fn make(
@@ -115,6 +115,10 @@ async fn make(
         error = hold.keep() => return Err(error),
     };
     manifest.extend(sections);
+    if manifest.head.keys == KeyForm::Full {
+        // The scheduler never forgets a keyspace, so a list taken last names all that the sections hold.
+        manifest.keyspaces = insist(async || client.keyspaces().await).await?;
+    }
     // The safe point never goes back: what is there now was there all the time.
     if kinds.contains(&KeyMode::Txn) && !hold.take(HELD_FOR_NEXT).await? {
         return Err(Error::Outdated);
@@ -159,6 +163,7 @@ async fn begin(
     there: &BTreeSet<PieceId>,
 ) -> Result<(Begun, Hold)> {
     let (now, cluster) = (client.timestamp().await?, client.cluster_id());
+    let new = Head::new(cluster, api, now);
     let hold = |head: &Head| Hold::new(client.txn(), &head.name(), head.at);
     let mut unfinished = repository.unfinished(Some(cluster)).await?;
     unfinished.sort_by_key(|note| note.manifest.head.at);
@@ -167,7 +172,7 @@ async fn begin(
         let notes = unfinished.split_off(first);
         let age = Duration::from_millis(now.physical_ms().saturating_sub(head.at.physical_ms()));
         let hold = hold(&head);
-        if head.api == api && age < HELD_FOR && hold.take(HELD_FOR).await? {
+        if head.is_compatible(&new) && age < HELD_FOR && hold.take(HELD_FOR).await? {
             let number = |name: &str| name.rsplit_once('.')?.1.parse::<usize>().ok();
             let last = notes.iter().filter_map(|note| number(&note.name)).max();
             let mut manifest = Manifest::new(head);
@@ -185,12 +190,11 @@ async fn begin(
         repository.remove_unfinished(&head.name()).await?;
         hold.release().await;
     }
-    let head = Head { cluster, api, at: now };
-    let hold = hold(&head);
+    let hold = hold(&new);
     if !hold.take(HELD_FOR).await? {
         return Err(Error::Outdated);
     }
-    let manifest = Manifest::new(head);
+    let manifest = Manifest::new(new);
     repository.put_unfinished(&manifest, 0).await?;
     Ok((Begun { manifest, notes: 1 }, hold))
 }
@@ -341,7 +345,7 @@ impl Run<'_> {
 
     /// Notes that these sections are done, for whoever goes on with the backup.
     async fn note(&self, sections: &[Section]) -> Result<()> {
-        let part = Manifest { head: self.head, sections: sections.to_vec() };
+        let part = Manifest { sections: sections.to_vec(), ..Manifest::new(self.head) };
         let number = self.notes.fetch_add(1, Ordering::Relaxed);
         self.repository.put_unfinished(&part, number).await
     }

@@ -19,7 +19,7 @@ use crate::{
     Error, Head, Piece, Result, Space,
     pages::{FIRST, fitting},
     piece::encoded_len,
-    target::{Step, steps},
+    target::{Step, steps, within},
 };
 
 /// What of the transactional data a backup has read.
@@ -36,7 +36,7 @@ pub enum Extent {
 /// The newest backup of the same cluster.
 pub(super) struct Base {
     head: Head,
-    /// Its pieces of transactional data, with the ranges that they are about. Together these are all keys.
+    /// The backup's pieces with their key ranges.
     steps: Vec<Step>,
     hold: Hold,
     has_lapsed: AtomicBool,
@@ -55,13 +55,12 @@ impl Base {
                 Err(Error::Damaged { .. }) => continue,
                 Err(error) => return Err(error),
             };
-            let Head { cluster, api, at } = manifest.head;
+            let at = manifest.head.at;
             let is_whole = manifest.gaps(Space::Txn).is_empty();
-            if (cluster, api) == (head.cluster, head.api) && at < head.at && is_whole {
+            if manifest.head.is_compatible(head) && at < head.at && is_whole {
                 let hold = Hold::new(client.txn(), name, at);
                 let has_lapsed = AtomicBool::new(!hold.take(HELD_FOR_NEXT).await?);
-                let mut steps = steps(&manifest, &KeyRange::all());
-                steps.retain(|step| step.space == Space::Txn);
+                let steps = steps(&manifest);
                 return Ok(Some(Base { head: manifest.head, steps, hold, has_lapsed }));
             }
         }
@@ -89,14 +88,9 @@ impl Base {
         if self.has_lapsed.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let ends_before = |step: &Step| !step.range.end.is_empty() && step.range.end <= range.start;
-        for step in &self.steps[self.steps.partition_point(ends_before)..] {
-            let part = step.range.intersect(range);
-            if part.is_empty() {
-                break;
-            }
-            if !self.renew(run, step.piece.as_ref(), &part, pieces).await? {
-                run.read_pairs(part, pieces).await?;
+        for step in within(&self.steps, Space::Txn, range) {
+            if !self.renew(run, step.piece.as_ref(), &step.range, pieces).await? {
+                run.read_pairs(step.range, pieces).await?;
             }
         }
         // The safe point never goes back: if deletions since are still there, they were there all the time.

@@ -6,19 +6,21 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use client::{Client, LastingPair};
+use client::{Client, ClusterState, LastingPair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
-use types::{ApiMode, Code, KeyMode};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, key::display};
 
 use super::{
     Progress, Repository,
+    patience::insist,
     walk::{Source, Walk},
     write::write,
 };
 use crate::{
     Error, Manifest, Result, Space, Target,
-    target::{Changes, Step, changes, steps},
+    routes::{self, Blocked, Route},
+    target::{Changes, Step, changes, steps, within},
 };
 
 /// Ranges that are worked on at once: their writes share syncs.
@@ -29,18 +31,24 @@ const WRITERS: usize = 16;
 pub struct RestoreOptions {
     /// Which keys, and where to.
     pub target: Target,
+    /// Restores only this keyspace. A prefix in `target` without a keyspace applies to `DEFAULT`.
+    pub keyspace: Option<String>,
     /// Makes the keys there exactly what they were: what is there otherwise is replaced, what the backup does not have is
     /// removed. Without it such data are an error.
     pub overwrite: bool,
 }
 
 /// What was restored.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreDone {
     /// Pairs that were written. Those that were there already are not among them.
     pub written: u64,
     /// Keys that were removed.
     pub removed: u64,
+    /// The keyspaces that the restore created.
+    pub created_keyspaces: Vec<String>,
+    /// The cluster's keyspaces that the restore left alone, because the backup does not name them.
+    pub skipped_keyspaces: Vec<String>,
 }
 
 /// Restores a backup.
@@ -54,32 +62,57 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreDone> {
+    let (client, state) = (&client.with_full_keys(), client.cluster_state().await?);
+    let keyspaces = match state.api_mode {
+        ApiMode::V2 => Some(client.keyspaces().await?),
+        ApiMode::V1 | ApiMode::V1Ttl => None,
+    };
+    let plan =
+        routes::plan(manifest, &options.target, options.keyspace.as_deref(), keyspaces.as_deref())?;
     let (written, removed) = (AtomicU64::new(0), AtomicU64::new(0));
     let run = Run { client, repository, options, progress, written, removed };
-    let mut steps = steps(manifest, &options.target.source());
-    let kinds = run.kinds(&steps).await?;
-    steps.retain(|step| kinds.contains(&kind(step.space)));
-    // Before the first change, not at the piece that is missing.
+    let steps = steps(manifest);
+    for Blocked { kind, source, reason } in &plan.blocked {
+        if let Some(key) = run.first_key(&select(&steps, *kind, source)).await? {
+            return Err(Error::NoDestination(format!(
+                "cannot restore {}: {reason}",
+                display(&key)
+            )));
+        }
+    }
+    let mut tasks: Vec<(Step, &Target)> = Vec::new();
+    for Route { kind, source, target } in &plan.routes {
+        tasks.extend(select(&steps, *kind, source).into_iter().map(|step| (step, target)));
+    }
+    let kinds = run.kinds(state, &tasks).await?;
+    tasks.retain(|(step, _)| kinds.contains(&step.space.kind()));
+    // A missing piece fails the restore before its first write.
     let there = repository.pieces().await?;
-    let mut needed = steps.iter().filter_map(|step| step.piece.as_ref());
+    let mut needed = tasks.iter().filter_map(|(step, _)| step.piece.as_ref());
     if let Some(missing) = needed.find(|piece| !there.contains(&piece.id)) {
         repository.pairs(missing).await?;
     }
-    let passes: &[Pass] =
-        if options.overwrite { &[Pass::Write] } else { &[Pass::Look, Pass::Write] };
-    progress.expect(passes.len() * steps.len());
-    for &pass in passes {
-        let done = stream::iter(&steps).map(|step| run.step(step, pass));
-        done.buffer_unordered(WRITERS).try_collect::<()>().await?;
+    progress.expect(tasks.len());
+    if !options.overwrite {
+        progress.expect(tasks.len());
+        run.all(&tasks, Pass::Look).await?;
     }
-    Ok(RestoreDone { written: run.written.into_inner(), removed: run.removed.into_inner() })
+    for keyspace in &plan.create {
+        insist(async || client.create_keyspace(keyspace).await).await?;
+    }
+    run.all(&tasks, Pass::Write).await?;
+    Ok(RestoreDone {
+        written: run.written.into_inner(),
+        removed: run.removed.into_inner(),
+        created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
+        skipped_keyspaces: plan.skipped.clone(),
+    })
 }
 
-fn kind(space: Space) -> KeyMode {
-    match space {
-        Space::Txn => KeyMode::Txn,
-        Space::Raw(_) => KeyMode::Raw,
-    }
+/// The steps of all spaces of one kind, narrowed to `range`.
+fn select(steps: &[Step], kind: KeyMode, range: &KeyRange) -> Vec<Step> {
+    let spaces: &[Space] = if kind == KeyMode::Txn { &[Space::Txn] } else { &Space::RAW };
+    spaces.iter().flat_map(|&space| within(steps, space, range)).collect()
 }
 
 /// What is done to a range.
@@ -105,15 +138,15 @@ impl Run<'_> {
     ///
     /// # Errors
     /// Another kind is wanted as well.
-    async fn kinds(&self, steps: &[Step]) -> Result<Vec<KeyMode>> {
-        let state = self.client.cluster_state().await?;
+    async fn kinds(&self, state: ClusterState, tasks: &[(Step, &Target)]) -> Result<Vec<KeyMode>> {
         if state.api_mode == ApiMode::V2 {
             return Ok(vec![KeyMode::Txn, KeyMode::Raw]);
         }
         let mut wanted = Vec::new();
-        for of in [KeyMode::Txn, KeyMode::Raw] {
-            if self.wants(steps, of).await? {
-                wanted.push(of);
+        for kind in [KeyMode::Txn, KeyMode::Raw] {
+            let steps = tasks.iter().map(|(step, _)| step).filter(|step| step.space.kind() == kind);
+            if self.first_key(steps).await?.is_some() {
+                wanted.push(kind);
             }
         }
         let held = match (state.api_mode, state.key_mode) {
@@ -132,18 +165,23 @@ impl Run<'_> {
         }
     }
 
-    /// Whether there is a pair of this kind to restore. Every piece has one, but maybe none below the prefix that is asked for.
-    async fn wants(&self, steps: &[Step], of: KeyMode) -> Result<bool> {
-        for step in steps.iter().filter(|step| kind(step.space) == of && step.piece.is_some()) {
-            if self.options.target.from.is_empty() || !self.wanted(step).await?.is_empty() {
-                return Ok(true);
+    /// The first key that the backup holds in these steps. A piece may have no key in a narrowed step.
+    async fn first_key(&self, steps: impl IntoIterator<Item = &Step>) -> Result<Option<Bytes>> {
+        for step in steps {
+            if let Some(pair) = self.wanted(step, &Target::all()).await?.into_iter().next() {
+                return Ok(Some(pair.key));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
-    async fn step(&self, step: &Step, pass: Pass) -> Result<()> {
-        let range = self.options.target.range(&step.range);
+    async fn all(&self, tasks: &[(Step, &Target)], pass: Pass) -> Result<()> {
+        let done = stream::iter(tasks).map(|(step, target)| self.step(step, target, pass));
+        done.buffer_unordered(WRITERS).try_collect().await
+    }
+
+    async fn step(&self, step: &Step, target: &Target, pass: Pass) -> Result<()> {
+        let range = target.range(&step.range);
         let now = self.client.timestamp().await?;
         let mut walk = Walk::new(Source::new(self.client, step.space, now), range);
         let mut wanted = None;
@@ -153,7 +191,7 @@ impl Run<'_> {
             }
             let wanted = match &mut wanted {
                 Some(wanted) => wanted,
-                none => none.insert(self.wanted(step).await?.into_iter().peekable()),
+                none => none.insert(self.wanted(step, target).await?.into_iter().peekable()),
             };
             let is_before = |pair: &LastingPair| page.end.is_empty() || pair.key < page.end;
             let of_page = std::iter::from_fn(|| wanted.next_if(is_before)).collect();
@@ -169,11 +207,11 @@ impl Run<'_> {
     }
 
     /// The pairs that the range of a step should have, under the keys that they get.
-    async fn wanted(&self, step: &Step) -> Result<Vec<LastingPair>> {
+    async fn wanted(&self, step: &Step, target: &Target) -> Result<Vec<LastingPair>> {
         let Some(piece) = &step.piece else { return Ok(Vec::new()) };
         let pairs = self.repository.pairs(piece).await?;
         let renamed = pairs.into_iter().filter_map(|pair| {
-            let key = self.options.target.key(&pair.key)?;
+            let key = target.key(&pair.key).filter(|_| step.range.contains(&pair.key))?;
             Some(LastingPair { key, ..pair })
         });
         Ok(renamed.collect())

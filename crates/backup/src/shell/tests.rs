@@ -8,7 +8,7 @@ use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, typed};
 
 use super::{Folder, Progress, Repository, verify};
 use crate::{
-    Head, Manifest, Result, Section, Space,
+    Head, KeyForm, Manifest, Result, Section, Space,
     cut::{Cut, Cutter},
     piece,
 };
@@ -27,7 +27,7 @@ async fn write(repository: &Repository) -> Result<()> {
 
 async fn write_alone(repository: &Repository) -> Result<()> {
     for (ms, values) in [(1000, ["a", "b"]), (2000, ["b", "c"])] {
-        let head = Head { cluster: ClusterId(1), api: ApiMode::V1, at: TimeStamp::compose(ms, 0) };
+        let head = Head::new(ClusterId(1), ApiMode::V1, TimeStamp::compose(ms, 0));
         let mut manifest = Manifest::new(head);
         let there = repository.pieces().await?;
         repository.put_unfinished(&manifest, 0).await?;
@@ -52,7 +52,10 @@ async fn write_alone(repository: &Repository) -> Result<()> {
             }
             let section = Section { space: Space::Txn, range, read_at_ms: 0, pieces: vec![piece] };
             repository
-                .put_unfinished(&Manifest { head, sections: vec![section.clone()] }, 1)
+                .put_unfinished(
+                    &Manifest { sections: vec![section.clone()], ..Manifest::new(head) },
+                    1,
+                )
                 .await?;
             manifest.extend([section]);
         }
@@ -85,7 +88,11 @@ async fn backups_of_format_1_are_read_and_written() {
     let name = repository.find(None).await.unwrap();
     let manifest = repository.manifest(&name).await.unwrap();
     let at = TimeStamp::compose(1_769_847_300_123, 0);
-    assert_eq!(manifest.head, Head { cluster: ClusterId(7), api: ApiMode::V2, at });
+    assert_eq!(
+        manifest.head,
+        Head { cluster: ClusterId(7), api: ApiMode::V2, at, keys: KeyForm::User }
+    );
+    assert!(manifest.head.is_partial());
     let ranges: Vec<(Space, KeyRange)> =
         manifest.sections.iter().map(|part| (part.space, part.range.clone())).collect();
     let raw = Space::Raw(Cf::Default);

@@ -61,7 +61,7 @@ impl Client {
     /// # Errors
     /// The store does not answer, or is older than such requests ([`Code::Unsupported`]). Nothing is tried twice.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
-        let layout = self.inner.layout;
+        let layout = self.layout();
         let Place { target, channel, asked, range } = self.place(layout, range).await?;
         let mut store = RawExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let context = Some(wire::context(&target.context, layout));
@@ -85,7 +85,7 @@ impl Client {
         since: TimeStamp,
         until: TimeStamp,
     ) -> Result<Written> {
-        let layout = self.inner.txn_layout;
+        let layout = self.txn_layout();
         let Place { target, channel, asked, mut range } = self.place(layout, range).await?;
         let context = Some(wire::context(&target.context, layout));
         let KeyRange { start: start_key, end: end_key } = asked;
@@ -209,7 +209,7 @@ impl RawExport {
             Err(status) => return Err(self.client.failed(&self.target, &status)),
         };
         self.client.check(&self.target, part.region_error, &part.error)?;
-        let layout = self.client.inner.layout;
+        let layout = self.client.layout();
         let nonsense = |what| nonsense(&self.target, what);
         let cf = Cf::parse(&part.cf).ok_or_else(|| nonsense("an unknown column family"))?;
         let mut pairs = Vec::with_capacity(part.records.len());

@@ -6,6 +6,7 @@
 //! | `raw.rs` | [`RawClient`]: the raw operations as functions |
 //! | `txn.rs` | [`TxnClient`]: transactions as functions |
 //! | `export.rs` | raw data of whole regions, for backups |
+//! | `keyspace.rs` | the keys that a client addresses; listing and creating keyspaces |
 //! | `cluster.rs` | what the scheduler knows: members, stores, regions |
 //! | `scheduler.rs` | the scheduler's services: members, fail-over, errors |
 //! | `routing.rs` | routes for those who send requests themselves |
@@ -32,6 +33,7 @@ pub mod dial;
 mod doors;
 mod export;
 pub mod http;
+mod keyspace;
 mod raw;
 mod routing;
 pub mod scheduler;
@@ -60,6 +62,7 @@ use types::{ApiMode, ClusterId, KeyMode, TimeStamp};
 
 use crate::{
     Answer, Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request, Result,
+    raw::{Anchor, anchor},
     request::Failure,
 };
 
@@ -71,6 +74,7 @@ pub use raw::RawClient;
 pub use txn::{Snapshot, Transaction, TxnClient};
 
 use connections::Connections;
+use keyspace::Scope;
 use scheduler::Scheduler;
 use tso::TimestampOracle;
 
@@ -119,6 +123,7 @@ pub struct ClusterState {
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
+    scope: Scope,
 }
 
 #[derive(Debug)]
@@ -128,8 +133,6 @@ struct Inner {
     connections: Connections,
     /// Held for one step of a call, never over I/O.
     routes: Mutex<RegionCache>,
-    layout: KeyLayout,
-    txn_layout: KeyLayout,
     call: CallOptions,
     seed: u64,
     calls: AtomicU64,
@@ -177,14 +180,12 @@ impl Client {
                 security,
             ),
             routes: Mutex::new(RegionCache::new()),
-            layout: KeyLayout::raw(api_mode),
-            txn_layout: KeyLayout::txn(api_mode),
             call: options.call,
             seed: options.seed.unwrap_or_else(draw_seed),
             calls: AtomicU64::new(0),
             epoch: Instant::now(),
         };
-        Ok(Client { inner: Arc::new(inner) })
+        Ok(Client { inner: Arc::new(inner), scope: Scope::of(api_mode) })
     }
 
     /// Which cluster this is.
@@ -199,7 +200,7 @@ impl Client {
 
     /// The layout of raw keys.
     pub fn layout(&self) -> KeyLayout {
-        self.inner.layout
+        self.scope.layout(KeyMode::Raw)
     }
 
     /// Raw operations on column family `default`, with the client's patience.
@@ -209,7 +210,7 @@ impl Client {
 
     /// The layout of transactional keys.
     pub fn txn_layout(&self) -> KeyLayout {
-        self.inner.txn_layout
+        self.scope.layout(KeyMode::Txn)
     }
 
     /// Transactions, with the client's patience.
@@ -236,7 +237,7 @@ impl Client {
     /// Runs one operation to its end.
     pub(crate) async fn run(&self, request: Request, options: CallOptions) -> Result<Answer> {
         let inner = &*self.inner;
-        let layout = inner.layout_of(&request);
+        let layout = self.layout_of(&request);
         let mut call = Call::new(request, layout, options, self.next_seed());
         let mut outputs = Vec::with_capacity(1);
         let mut under_way = FuturesUnordered::new();
@@ -265,6 +266,13 @@ impl Client {
         }
     }
 
+    fn layout_of(&self, request: &Request) -> KeyLayout {
+        match request {
+            Request::Txn(_) => self.txn_layout(),
+            _ => self.layout(),
+        }
+    }
+
     /// A number that no other operation of this client has.
     fn next_seed(&self) -> u64 {
         self.inner.seed.wrapping_add(self.inner.calls.fetch_add(1, Ordering::Relaxed))
@@ -288,7 +296,11 @@ impl Client {
                         Ok(connection) => connection,
                         Err(reason) => return Input::Failed(piece, Failure::NotSent(reason)),
                     };
-                    let layout = inner.layout_of(&request);
+                    let layout = self.layout_of(&request);
+                    if self.scope == Scope::FullKeys {
+                        let (Anchor::At(key) | Anchor::Before(key)) = anchor(&request);
+                        target.context.api_version = self.scope.api_version(layout, &key);
+                    }
                     let answered = send::to_store(connection, &target, request, layout);
                     match tokio::time::timeout(timeout, answered).await {
                         Ok(Ok(reply)) => Input::Reply(piece, reply),
@@ -325,13 +337,6 @@ impl Client {
 impl Inner {
     fn routes(&self) -> MutexGuard<'_, RegionCache> {
         self.routes.lock().expect("no step of a call panics")
-    }
-
-    fn layout_of(&self, request: &Request) -> KeyLayout {
-        match request {
-            Request::Txn(_) => self.txn_layout,
-            _ => self.layout,
-        }
     }
 }
 

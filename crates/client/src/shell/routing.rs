@@ -20,12 +20,13 @@ impl Client {
     /// Nobody says it within the time of an operation.
     pub async fn locate(&self, layout: KeyLayout, key: &Bytes) -> Result<Location> {
         let inner = &*self.inner;
+        let api_version = self.scope.api_version(layout, key);
         let (key, began) = (layout.region_key(key), Instant::now());
         let mut backoff = Backoff::new(self.next_seed());
         loop {
             let question = match inner.routes().locate(&key) {
                 Located::At(mut location) => {
-                    location.target.context.api_version = layout.api_version();
+                    location.target.context.api_version = api_version;
                     location.target.context.cluster_id = inner.scheduler.cluster_id();
                     return Ok(location);
                 }

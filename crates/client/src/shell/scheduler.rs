@@ -387,7 +387,7 @@ impl Scheduler {
     }
 
     /// Asks one member after the other until one answers.
-    async fn ask<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T>
+    pub(super) async fn ask<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {

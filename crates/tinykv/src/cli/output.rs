@@ -145,6 +145,11 @@ pub(crate) fn bytes(bytes: u64) -> String {
     }
 }
 
+/// Prints a warning to standard error.
+pub(crate) fn warn(global: &super::Global, message: &str) {
+    eprintln!("{}: {message}", global.color.stderr().warning("warning"));
+}
+
 /// `1 key`, `2 keys`.
 pub(crate) fn count(n: usize, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })

@@ -162,7 +162,7 @@ async fn raw_data_come_back_in_every_column_family_and_end_when_they_should() {
     assert_eq!(make(&client, &repository).await.unwrap().pairs, 53);
     let (_cluster, restored) = cluster(ApiMode::V2).await;
     let done = bring_back(&restored, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(done, RestoreDone { written: 53, removed: 0 });
+    assert_eq!(done, RestoreDone { written: 53, ..RestoreDone::default() });
     let sums =
         (raw.checksum(KeyRange::all()).await, restored.raw().checksum(KeyRange::all()).await);
     assert_eq!(sums.0, sums.1);
@@ -479,7 +479,7 @@ async fn a_cluster_takes_the_part_of_a_backup_that_is_of_its_kind() {
     let error = bring_back(&restored, &repository, RestoreOptions::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::KeyModeConflict);
     let target = Target { from: "user/".into(), to: "user/".into() };
-    let options = RestoreOptions { target, overwrite: false };
+    let options = RestoreOptions { target, ..RestoreOptions::default() };
     assert_eq!(bring_back(&restored, &repository, options).await.unwrap().written, 1);
     assert_eq!(restored.raw().get("user/1").await.unwrap(), Some("raw".into()));
 }
@@ -503,15 +503,15 @@ async fn other_data_are_left_alone_unless_they_are_to_be_overwritten() {
     assert_eq!(all(&client).await, changed);
 
     let beside = Target { from: "key/000".into(), to: "old/".into() };
-    let options = RestoreOptions { target: beside, overwrite: false };
+    let options = RestoreOptions { target: beside, ..RestoreOptions::default() };
     assert_eq!(bring_back(&client, &repository, options).await.unwrap().written, 10);
     let txn = client.txn().begin().await.unwrap();
     assert_eq!(txn.get("old/7").await.unwrap(), Some("first-7".into()));
     assert_eq!(txn.get("key/0007").await.unwrap(), Some("changed".into()));
 
-    let options = RestoreOptions { target: Target::all(), overwrite: true };
+    let options = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
     let done = bring_back(&client, &repository, options).await.unwrap();
-    assert_eq!(done, RestoreDone { written: 1, removed: 12 });
+    assert_eq!(done, RestoreDone { written: 1, removed: 12, ..RestoreDone::default() });
     assert_eq!(all(&client).await, before);
 }
 

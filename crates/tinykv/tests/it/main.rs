@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod backup;
+mod backup_coverage;
 mod backup_kills;
 mod cli_data;
 mod cli_text;

@@ -24,6 +24,9 @@ pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliErr
         Ok((backups, damaged))
     })?;
     io::stdout().lock().write_all(show(&backups, global.output).as_bytes())?;
+    if let Some(partial) = backups.iter().rfind(|backup| backup.head.is_partial()) {
+        super::warn_if_partial(global, &partial.head);
+    }
     damaged.into_iter().reduce(CliError::and).map_or(Ok(()), Err)
 }
 
@@ -43,7 +46,8 @@ fn show(backups: &[Manifest], format: Format) -> String {
                 let (head, (pairs, bytes)) = (backup.head, sums(backup));
                 let line = json!({
                     "backup": head.name(), "cluster": head.cluster.0, "timestamp": head.at.0,
-                    "api": head.api.name(), "keys": pairs, "bytes": bytes,
+                    "api": head.api.name(), "keys": pairs, "bytes": bytes, "partial": head.is_partial(),
+                    "keyspaces": backup.keyspaces.iter().map(|keyspace| &keyspace.name).collect::<Vec<_>>(),
                 });
                 format!("{line}\n")
             };

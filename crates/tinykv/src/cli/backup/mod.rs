@@ -162,6 +162,20 @@ fn show(done: &BackupDone, format: Format) -> String {
     }
 }
 
+/// Warns about a backup of a v2 cluster that holds only the keyspace `DEFAULT`.
+fn warn_if_partial(global: &Global, head: &backup::Head) {
+    if head.is_partial() {
+        output::warn(
+            global,
+            &format!(
+                "backup {} is partial: format 1 holds only the keyspace DEFAULT, and no other keyspaces or SQL tables. \
+             A new backup holds them all.",
+                head.name()
+            ),
+        );
+    }
+}
+
 /// `1 key`, `2 keys`.
 fn keys(number: u64) -> String {
     count(usize::try_from(number).unwrap_or(usize::MAX), "key")
@@ -210,6 +224,11 @@ impl From<backup::Error> for CliError {
                          then repeat the command",
                     )
             }
+            backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
+                .with_cause("The backup holds keys for which this cluster has no matching keyspace.")
+                .with_remedy(
+                    "restore into a new cluster with storage.api = \"v2\", or restore one keyspace with --keyspace NAME",
+                ),
             error => CliError::new(error.code(), error.to_string()),
         }
     }
@@ -248,11 +267,7 @@ mod tests {
 
     #[test]
     fn a_backup_says_what_it_has_and_what_was_new() {
-        let head = Head {
-            cluster: ClusterId(7),
-            api: ApiMode::V1,
-            at: TimeStamp::compose(1_769_847_300_123, 0),
-        };
+        let head = Head::new(ClusterId(7), ApiMode::V1, TimeStamp::compose(1_769_847_300_123, 0));
         let done = BackupDone {
             name: head.name(),
             head,

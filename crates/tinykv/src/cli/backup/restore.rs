@@ -9,10 +9,13 @@ use backup::{Progress, RestoreOptions, Target};
 use clap::Args;
 use serde_json::json;
 
-use super::{CliError, Format, Global, block_on, connect, keys, repository, watched};
+use super::{
+    CliError, Format, Global, block_on, connect, keys, repository, warn_if_partial, watched,
+};
 use crate::cli::{
     confirm::confirm,
     data::{Key, parse_key},
+    output,
 };
 
 /// Arguments of `tinykv restore`.
@@ -29,6 +32,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// The newest backup whose name begins so [default: the newest of all].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
+    /// Restore only this keyspace [default: all keyspaces, or DEFAULT with --prefix or --to].
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<String>,
     /// Only keys that begin with this.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     prefix: Option<Key>,
@@ -48,23 +54,35 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     let repository = repository(&args.dir)?;
     let from = args.prefix.map(|key| key.0).unwrap_or_default();
     let to = args.to.map_or_else(|| from.clone(), |key| key.0);
-    let options = RestoreOptions { target: Target { from, to }, overwrite: args.overwrite };
+    let options = RestoreOptions {
+        target: Target { from, to },
+        keyspace: args.keyspace,
+        overwrite: args.overwrite,
+    };
     let name = block_on(async { Ok(repository.find(args.backup.as_deref()).await?) })?;
     if args.overwrite {
         confirm(args.yes, &format!("Replace what the cluster has by backup {name}?"))?;
     }
     let done = block_on(async {
         let manifest = repository.manifest(&name).await?;
+        warn_if_partial(global, &manifest.head);
         let client = connect(global).await?;
         let progress = Progress::default();
         let work = backup::restore(&client, &repository, &manifest, &options, &progress);
         Ok(watched(global, "restore", &progress, work).await?)
     })?;
+    if !done.skipped_keyspaces.is_empty() {
+        let names = done.skipped_keyspaces.join(", ");
+        output::warn(
+            global,
+            &format!("keyspaces that are not in the backup were left unchanged: {names}"),
+        );
+    }
     let text = match global.output {
         Format::Json => {
             format!(
                 "{}\n",
-                json!({ "backup": name, "written": done.written, "removed": done.removed })
+                json!({ "backup": name, "written": done.written, "removed": done.removed, "created_keyspaces": done.created_keyspaces })
             )
         }
         Format::Table | Format::Plain => match done.removed {

@@ -1,0 +1,275 @@
+//! Decides which keys of a backup go where in a cluster.
+//!
+//! Keyspaces are matched by name, because clients know them by name. A keyspace that the cluster lacks is created, with its
+//! old id if that id is free. A restore never touches a keyspace that the backup does not name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::{
+    KeyLayout, Keyspace,
+    key_mode::DEFAULT_KEYSPACE,
+    keyspace::{DEFAULT_NAME, ID_MAX},
+};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange};
+
+use crate::{Error, KeyForm, Manifest, Result, Target, manifest::subtract};
+
+const KINDS: [KeyMode; 2] = [KeyMode::Txn, KeyMode::Raw];
+
+/// A range of a backup, and how its keys are renamed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) kind: KeyMode,
+    pub(crate) source: KeyRange,
+    pub(crate) target: Target,
+}
+
+/// A range of a backup that has no destination. The restore fails if the range holds a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Blocked {
+    pub(crate) kind: KeyMode,
+    pub(crate) source: KeyRange,
+    /// Completes the sentence "cannot restore KEY: ".
+    pub(crate) reason: String,
+}
+
+/// The plan of a restore. Keys in a v2 cluster are full keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Routes {
+    pub(crate) routes: Vec<Route>,
+    pub(crate) blocked: Vec<Blocked>,
+    /// The keyspaces to create.
+    pub(crate) create: Vec<Keyspace>,
+    /// The cluster's keyspaces that a restore of everything skips.
+    pub(crate) skipped: Vec<String>,
+}
+
+/// Plans a restore. `cluster` lists the cluster's keyspaces, and is `None` unless its API mode is v2.
+///
+/// A `target` with a prefix selects keys within one keyspace, which is `DEFAULT` unless `keyspace` names another.
+pub(crate) fn plan(
+    manifest: &Manifest,
+    target: &Target,
+    keyspace: Option<&str>,
+    cluster: Option<&[Keyspace]>,
+) -> Result<Routes> {
+    let is_everything =
+        manifest.head.keys == KeyForm::Full && keyspace.is_none() && *target == Target::all();
+    if let (true, Some(cluster)) = (is_everything, cluster) {
+        return whole_cluster(manifest, cluster);
+    }
+    let mut plan = one_keyspace(manifest, target, keyspace.unwrap_or(DEFAULT_NAME), cluster)?;
+    if is_everything {
+        for Route { kind, source, .. } in &plan.routes {
+            let others = subtract(&manifest.head.ranges(*kind), [source]);
+            plan.blocked.extend(others.into_iter().map(|source| Blocked {
+                kind: *kind,
+                source,
+                reason: "the key is outside the keyspace DEFAULT, and the cluster's API mode is not v2"
+                    .to_owned(),
+            }));
+        }
+    }
+    Ok(plan)
+}
+
+fn one_keyspace(
+    manifest: &Manifest,
+    target: &Target,
+    name: &str,
+    cluster: Option<&[Keyspace]>,
+) -> Result<Routes> {
+    let source = manifest.keyspaces.iter().find(|keyspace| keyspace.name == name);
+    // Keys from a v1 cluster belong to no keyspace, so they may move into any keyspace that exists.
+    let is_migration = manifest.head.api != ApiMode::V2 && cluster.is_some();
+    if source.is_none() && name != DEFAULT_NAME && !is_migration {
+        let backup = manifest.head.name();
+        return Err(Error::NotFound(format!("backup {backup} does not hold keyspace {name}")));
+    }
+    let mut plan = Routes::default();
+    let destination = match (cluster, source) {
+        (None, _) => None,
+        (Some(cluster), Some(source)) => Some(Ids::new(manifest, cluster).of(source, &mut plan)?),
+        (Some(cluster), None) => {
+            let found = cluster.iter().find(|keyspace| keyspace.name == name);
+            let message = format!("keyspace {name} does not exist");
+            Some(found.ok_or(client::Error::refused(Code::InvalidRequest, message))?.id)
+        }
+    };
+    let source = (manifest.head.keys == KeyForm::Full)
+        .then(|| source.map_or(DEFAULT_KEYSPACE, |source| source.id));
+    plan.routes.extend(KINDS.map(|kind| route(kind, target, source, destination)));
+    Ok(plan)
+}
+
+fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
+    let (mut plan, mut ids) = (Routes::default(), Ids::new(manifest, cluster));
+    // Every key outside these ids keeps its prefix.
+    let mut exceptions = BTreeSet::new();
+    let mut destinations: BTreeMap<u32, &str> =
+        cluster.iter().map(|keyspace| (keyspace.id, keyspace.name.as_str())).collect();
+    for source in &manifest.keyspaces {
+        let id = ids.of(source, &mut plan)?;
+        destinations.insert(id, &source.name);
+        if id != source.id {
+            exceptions.extend([source.id, id]);
+            let moved = |kind| route(kind, &Target::all(), Some(source.id), Some(id));
+            plan.routes.extend(KINDS.map(moved));
+        }
+    }
+    let names: BTreeSet<&str> = manifest.keyspaces.iter().map(|known| &*known.name).collect();
+    for keyspace in cluster.iter().filter(|keyspace| !names.contains(&*keyspace.name)) {
+        exceptions.insert(keyspace.id);
+        plan.skipped.push(keyspace.name.clone());
+    }
+    let registered: BTreeSet<u32> = manifest.keyspaces.iter().map(|known| known.id).collect();
+    for kind in KINDS {
+        let range = |id: &u32| KeyLayout::in_keyspace(kind, *id).request_range(KeyRange::all());
+        let excepted: Vec<KeyRange> = exceptions.iter().map(range).collect();
+        let unchanged = subtract(&manifest.head.ranges(kind), &excepted).into_iter();
+        plan.routes.extend(unchanged.map(|source| Route { kind, source, target: Target::all() }));
+        plan.blocked.extend(exceptions.difference(&registered).map(|id| Blocked {
+            kind,
+            source: range(id),
+            reason: format!(
+                "keyspace id {id} has no name in the backup, and belongs to keyspace {} in the cluster",
+                destinations[id]
+            ),
+        }));
+    }
+    Ok(plan)
+}
+
+/// The route of `target` from one keyspace to another. `None` stands for keys without a prefix.
+fn route(kind: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> Route {
+    let prefixed = |keyspace: Option<u32>, key: &Bytes| match keyspace {
+        Some(id) => KeyLayout::in_keyspace(kind, id).request_key(key.clone()),
+        None => key.clone(),
+    };
+    let target = Target { from: prefixed(from, &target.from), to: prefixed(to, &target.to) };
+    Route { kind, source: target.source(), target }
+}
+
+/// Finds or assigns the ids that a backup's keyspaces have in a cluster.
+struct Ids<'a> {
+    by_name: BTreeMap<&'a str, u32>,
+    in_cluster: BTreeSet<u32>,
+    /// The ids of both the backup and the cluster, and those assigned so far.
+    used: BTreeSet<u32>,
+}
+
+impl<'a> Ids<'a> {
+    fn new(manifest: &Manifest, cluster: &'a [Keyspace]) -> Ids<'a> {
+        Ids {
+            by_name: cluster.iter().map(|keyspace| (&*keyspace.name, keyspace.id)).collect(),
+            in_cluster: cluster.iter().map(|keyspace| keyspace.id).collect(),
+            used: cluster.iter().chain(&manifest.keyspaces).map(|keyspace| keyspace.id).collect(),
+        }
+    }
+
+    /// The id of `source` in the cluster. Adds the keyspace to the plan if the cluster lacks it.
+    fn of(&mut self, source: &Keyspace, plan: &mut Routes) -> Result<u32> {
+        if let Some(&id) = self.by_name.get(&*source.name) {
+            return Ok(id);
+        }
+        let mut created = source.clone();
+        if self.in_cluster.contains(&source.id) {
+            let message = format!("cannot create keyspace {}: no id is free", source.name);
+            let free = (1..=ID_MAX).find(|id| !self.used.contains(id));
+            created.id = free.ok_or(Error::NoDestination(message))?;
+            self.used.insert(created.id);
+        }
+        let id = created.id;
+        plan.create.push(created);
+        Ok(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{ClusterId, TimeStamp};
+
+    use super::*;
+    use crate::Head;
+
+    fn keyspaces(named: &[(u32, &str)]) -> Vec<Keyspace> {
+        let all = [(0, DEFAULT_NAME)].iter().chain(named);
+        all.map(|&(id, name)| Keyspace::new(id, name)).collect()
+    }
+
+    fn backup(api: ApiMode, named: &[(u32, &str)]) -> Manifest {
+        let manifest = Manifest::new(Head::new(ClusterId(1), api, TimeStamp(1)));
+        let keyspaces = if api == ApiMode::V2 { keyspaces(named) } else { Vec::new() };
+        Manifest { keyspaces, ..manifest }
+    }
+
+    /// Where a transactional key goes: `Ok(None)` if it is not selected, and `Err` if it is blocked.
+    fn destination(plan: &Routes, key: &'static [u8]) -> Result<Option<Bytes>, ()> {
+        let holds = |kind, source: &KeyRange| kind == KeyMode::Txn && source.contains(key);
+        if plan.blocked.iter().any(|blocked| holds(blocked.kind, &blocked.source)) {
+            return Err(());
+        }
+        let mut routes = plan.routes.iter().filter(|route| holds(route.kind, &route.source));
+        let found = routes.next().and_then(|route| route.target.key(&Bytes::from_static(key)));
+        assert_eq!(routes.next(), None, "routes overlap");
+        Ok(found)
+    }
+
+    fn to(key: &'static [u8]) -> Result<Option<Bytes>, ()> {
+        Ok(Some(Bytes::from_static(key)))
+    }
+
+    #[test]
+    fn an_empty_cluster_gets_every_key_and_keyspace_unchanged() {
+        let manifest = backup(ApiMode::V2, &[(1, "a"), (7, "b")]);
+        let plan = plan(&manifest, &Target::all(), None, Some(&keyspaces(&[]))).unwrap();
+        assert_eq!(plan.create, manifest.keyspaces[1..]);
+        for key in [&b"m"[..], b"t1", b"x\0\0\0k", b"x\0\0\x07k", b"x\xff\xff\xffunregistered"] {
+            assert_eq!(destination(&plan, key), to(key));
+        }
+    }
+
+    #[test]
+    fn keyspaces_are_matched_by_name_and_foreign_ones_are_skipped() {
+        let manifest = backup(ApiMode::V2, &[(1, "a"), (2, "b")]);
+        let cluster = keyspaces(&[(1, "b"), (3, "foreign")]);
+        let plan = plan(&manifest, &Target::all(), None, Some(&cluster)).unwrap();
+        assert_eq!(plan.create, [Keyspace::new(4, "a")]);
+        assert_eq!(plan.skipped, ["foreign"]);
+        assert_eq!(destination(&plan, b"x\0\0\x01k"), to(b"x\0\0\x04k"));
+        assert_eq!(destination(&plan, b"x\0\0\x02k"), to(b"x\0\0\x01k"));
+        assert_eq!(destination(&plan, b"x\0\0\x03k"), Err(()));
+        assert_eq!(destination(&plan, b"x\0\0\x04k"), Err(()));
+        assert_eq!(destination(&plan, b"x\0\0\x05k"), to(b"x\0\0\x05k"));
+    }
+
+    #[test]
+    fn a_v1_cluster_takes_one_keyspace_and_never_drops_the_others_silently() {
+        let manifest = backup(ApiMode::V2, &[(1, "a")]);
+        let everything = plan(&manifest, &Target::all(), None, None).unwrap();
+        assert_eq!(destination(&everything, b"x\0\0\0k"), to(b"k"));
+        assert_eq!(destination(&everything, b"x\0\0\x01k"), Err(()));
+        assert_eq!(destination(&everything, b"t1"), Err(()));
+        let selected = plan(&manifest, &Target::all(), Some("a"), None).unwrap();
+        assert_eq!(destination(&selected, b"x\0\0\x01k"), to(b"k"));
+        assert_eq!(destination(&selected, b"x\0\0\0k"), Ok(None));
+    }
+
+    #[test]
+    fn keys_of_a_v1_backup_move_into_an_existing_keyspace() {
+        let (manifest, cluster) = (backup(ApiMode::V1, &[]), keyspaces(&[(9, "a")]));
+        let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
+        assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));
+        assert_eq!(destination(&plan(Some("a")).unwrap(), b"k"), to(b"x\0\0\x09k"));
+        assert!(plan(Some("typo")).is_err());
+    }
+
+    #[test]
+    fn a_partial_backup_goes_only_to_the_default_keyspace() {
+        let head = Head { keys: KeyForm::User, ..backup(ApiMode::V2, &[]).head };
+        let (manifest, cluster) = (Manifest::new(head), keyspaces(&[(1, "a")]));
+        let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
+        assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));
+        assert!(matches!(plan(Some("a")), Err(Error::NotFound(_))));
+    }
+}

@@ -1,0 +1,196 @@
+//! Selects the keys that a client addresses, and lists and creates keyspaces.
+
+use proto::keyspacepb::{
+    self, get_all_keyspaces_request::StartKeyspace, keyspace_client::KeyspaceClient, keyspace_meta,
+    update_keyspace_state_request,
+};
+use serde_json::json;
+use types::{ApiMode, ApiVersion, Code, KeyMode};
+
+use super::{Client, http, scheduler::check, wire};
+use crate::{
+    Error, KeyLayout, Keyspace, KeyspaceState, Result,
+    error::EndpointFailure,
+    key_mode::DEFAULT_KEYSPACE,
+    keyspace::{DEFAULT_NAME, api_version},
+};
+
+/// Keyspaces per request. A page of keyspaces with the largest settings stays below gRPC's message limit.
+const PAGE: u32 = 256;
+
+/// The keys that a client addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The keys of a cluster in API mode v1 or v1ttl.
+    V1,
+    /// The keys of one keyspace, without their prefix.
+    Keyspace(u32),
+    /// All keys of a v2 cluster, with their prefixes.
+    FullKeys,
+}
+
+impl Scope {
+    /// The scope of a new client.
+    pub(super) fn of(mode: ApiMode) -> Scope {
+        match mode {
+            ApiMode::V1 | ApiMode::V1Ttl => Scope::V1,
+            ApiMode::V2 => Scope::Keyspace(DEFAULT_KEYSPACE),
+        }
+    }
+
+    pub(super) fn layout(self, kind: KeyMode) -> KeyLayout {
+        match (self, kind) {
+            (Scope::V1, KeyMode::Raw) => KeyLayout::RawV1,
+            (Scope::Keyspace(id), kind) => KeyLayout::in_keyspace(kind, id),
+            // Full keys of both kinds are sent unchanged and have encoded region bounds, like v1's transactional keys.
+            (Scope::V1, KeyMode::Txn) | (Scope::FullKeys, _) => KeyLayout::TxnV1,
+        }
+    }
+
+    /// The API version of a request for `key`.
+    pub(super) fn api_version(self, layout: KeyLayout, key: &[u8]) -> ApiVersion {
+        match self {
+            Scope::FullKeys => api_version(key),
+            Scope::V1 | Scope::Keyspace(_) => layout.api_version(),
+        }
+    }
+}
+
+impl Client {
+    /// A client for the keyspace `name`. It shares connections and routes with this client.
+    ///
+    /// # Errors
+    /// The cluster's API mode is not v2, or the keyspace does not exist or is not enabled.
+    pub async fn with_keyspace(&self, name: &str) -> Result<Client> {
+        if self.scope == Scope::V1 {
+            let message = format!("cannot use keyspace {name}: keyspaces need API mode v2");
+            return Err(Error::refused(Code::ApiVersionMismatch, message));
+        }
+        let scheduler = &self.inner.scheduler;
+        let loaded = scheduler.ask(|channel| {
+            let (header, name) = (scheduler.header(), name.to_owned());
+            let request = keyspacepb::LoadKeyspaceRequest { header, name, ..Default::default() };
+            async move { KeyspaceClient::new(channel).load_keyspace(request).await }
+        });
+        let problem = match loaded.await?.keyspace.map(keyspace).transpose()? {
+            Some(Keyspace { id, state: KeyspaceState::Enabled, .. }) => {
+                return Ok(Client { scope: Scope::Keyspace(id), ..self.clone() });
+            }
+            Some(Keyspace { state, .. }) => format!("is {state:?}").to_lowercase(),
+            None => "does not exist".to_owned(),
+        };
+        Err(Error::refused(Code::InvalidRequest, format!("keyspace {name} {problem}")))
+    }
+
+    /// A client that adds no keyspace prefix, for tools that handle a whole cluster.
+    ///
+    /// In API mode v2 each request must stay within one of the [`data_ranges`](crate::keyspace::data_ranges). In the other
+    /// modes keys have no prefix, and the result is a clone.
+    #[must_use]
+    pub fn with_full_keys(&self) -> Client {
+        let scope = if self.scope == Scope::V1 { Scope::V1 } else { Scope::FullKeys };
+        Client { scope, ..self.clone() }
+    }
+
+    /// All keyspaces by id, including `DEFAULT`.
+    ///
+    /// # Errors
+    /// The scheduler is unreachable.
+    pub async fn keyspaces(&self) -> Result<Vec<Keyspace>> {
+        let scheduler = &self.inner.scheduler;
+        let mut all: Vec<Keyspace> = Vec::new();
+        loop {
+            let start = StartKeyspace::StartId(all.last().map_or(0, |last| last.id + 1));
+            let listed = scheduler.ask(|channel| {
+                let request = keyspacepb::GetAllKeyspacesRequest {
+                    header: scheduler.header(),
+                    start_keyspace: Some(start),
+                    limit: PAGE,
+                    ..Default::default()
+                };
+                async move { KeyspaceClient::new(channel).get_all_keyspaces(request).await }
+            });
+            let page = match listed.await {
+                // A scheduler that cannot list keyspaces cannot create any.
+                Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
+                    return Ok(vec![Keyspace::new(DEFAULT_KEYSPACE, DEFAULT_NAME)]);
+                }
+                page => page?,
+            };
+            check(page.header.as_ref())?;
+            let is_last = page.keyspaces.len() < PAGE as usize;
+            for meta in page.keyspaces {
+                all.push(keyspace(meta)?);
+            }
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Registers a keyspace with the given id, name, settings and state. With roles, this needs the role `admin`.
+    ///
+    /// # Errors
+    /// The scheduler is unreachable, or the name or id is invalid or belongs to another keyspace.
+    pub async fn create_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
+        let Keyspace { id, name, state, config } = keyspace;
+        // PD has no RPC that creates a keyspace.
+        let body = json!({ "id": id, "name": name, "config": config }).to_string();
+        let response = self.post("/pd/api/v2/keyspaces/id", &body).await?;
+        // An earlier attempt may have created the keyspace and lost its response.
+        let is_same = |found: &Keyspace| (found.id, &found.name) == (*id, name);
+        let mut reached = KeyspaceState::Enabled;
+        if !response.is_success() {
+            let text = serde_json::from_str(&response.body).unwrap_or(response.body);
+            let (code, reason) = wire::coded(text.trim());
+            let message = format!("cannot create keyspace {name}: {reason}");
+            let error = Error::Scheduler { code: code.unwrap_or(Code::InvalidRequest), message };
+            reached = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
+        }
+        let scheduler = &self.inner.scheduler;
+        for next in KeyspaceState::ALL.into_iter().filter(|next| reached < *next && next <= state) {
+            let updated = scheduler.ask(|channel| {
+                let request = keyspacepb::UpdateKeyspaceStateRequest {
+                    header: scheduler.header(),
+                    keyspace: Some(update_keyspace_state_request::Keyspace::Id(*id)),
+                    state: next.to_byte().into(),
+                };
+                async move { KeyspaceClient::new(channel).update_keyspace_state(request).await }
+            });
+            check(updated.await?.header.as_ref())?;
+        }
+        Ok(())
+    }
+
+    /// Posts to the first scheduler member that responds. Followers forward the request to the leader.
+    async fn post(&self, path: &str, body: &str) -> Result<http::Answer> {
+        let (scheduler, request) = (&self.inner.scheduler, format!("POST {path}"));
+        let (security, timeout) = (scheduler.security(), self.inner.call.timeout);
+        let mut failures = Vec::new();
+        for endpoint in scheduler.in_order() {
+            let reason = match http::ask(security, &endpoint, &request, body, timeout).await {
+                Ok(response) if !matches!(response.status, 0 | 503) => return Ok(response),
+                Ok(response) => format!("HTTP status {}", response.status),
+                Err(error) => error.to_string(),
+            };
+            failures.push(EndpointFailure { endpoint, reason });
+        }
+        Err(Error::SchedulerUnreachable { failures })
+    }
+}
+
+fn keyspace(meta: keyspacepb::KeyspaceMeta) -> Result<Keyspace> {
+    let state = u8::try_from(meta.state).ok().and_then(KeyspaceState::from_byte);
+    let id = match meta.keyspace {
+        None => Some(DEFAULT_KEYSPACE),
+        Some(keyspace_meta::Keyspace::Id(id)) => Some(id),
+        Some(keyspace_meta::Keyspace::KeyspaceIdentity(_)) => None,
+    };
+    match id.filter(|id| *id <= crate::keyspace::ID_MAX).zip(state) {
+        Some((id, state)) => Ok(Keyspace { id, name: meta.name, state, config: meta.config }),
+        None => Err(Error::BadAnswer {
+            who: "the scheduler".to_owned(),
+            what: format!("keyspace {} has an unknown id or state", meta.name),
+        }),
+    }
+}

@@ -1,0 +1,260 @@
+//! A restored backup equals its source, for random clusters.
+//!
+//! The test knows nothing about the key ranges that a backup reads. It offers the stores keys with arbitrary first bytes, in
+//! every API version, and it reads each region in the same way. Whatever a store accepts must survive a restore.
+#![cfg(feature = "cli")]
+
+use std::{collections::BTreeMap, time::Duration};
+
+use client::{
+    Client, Keyspace, KeyspaceState, Security,
+    dial::Way,
+    wire::{epoch_to_proto, peer_to_proto},
+};
+use proto::{
+    kvrpcpb::{self as pb, ApiVersion},
+    tikvpb::tikv_client::TikvClient,
+};
+use runtime::Rng;
+use tinykv::{ApiMode, Cluster};
+use tonic::transport::Channel;
+use types::{Bytes, KeyRange, Region, key};
+
+use crate::backup::tinykv;
+
+const VERSIONS: [ApiVersion; 2] = [ApiVersion::V2, ApiVersion::V1];
+const FAMILIES: [&str; 3] = ["default", "lock", "write"];
+const TXN: &str = "txn";
+const HOUR: u64 = 3600;
+
+/// Values and their TTLs in hours, by column family (or [`TXN`]) and key.
+type Contents = BTreeMap<(&'static str, Bytes), (Bytes, u64)>;
+
+/// A cluster of one store, addressed with plain RPCs.
+struct Site {
+    cluster: Cluster,
+    client: Client,
+    store: TikvClient<Channel>,
+    /// Whether region bounds are in memcomparable encoding.
+    is_encoded: bool,
+}
+
+impl Site {
+    async fn start(api: ApiMode, is_encoded: bool) -> Site {
+        let cluster = Cluster::builder().api(api).start().await.unwrap();
+        let client = cluster.client().await.unwrap();
+        let way = Way::to(&cluster.stores()[0], Duration::from_secs(20), &Security::default());
+        let store = TikvClient::new(way.unwrap().connect().await.unwrap());
+        Site { cluster, client, store, is_encoded }
+    }
+
+    async fn regions(&self) -> Vec<Region> {
+        let regions = self.client.regions(KeyRange::all(), 1000).await.unwrap();
+        regions.into_iter().map(|info| info.region).collect()
+    }
+
+    /// Writes a key into the only region. Returns whether the store accepted it.
+    async fn put(&mut self, family: &str, key: &Bytes, value: &Bytes, hours: u64) -> bool {
+        let region = self.regions().await.remove(0);
+        for version in VERSIONS {
+            let (context, key, value) = (context(&region, version), key.clone(), value.clone());
+            let is_accepted = if family == TXN {
+                let request = pb::PrewriteRequest {
+                    context,
+                    mutations: vec![pb::Mutation { key: key.clone(), value, ..Default::default() }],
+                    primary_lock: key,
+                    start_version: self.client.timestamp().await.unwrap().0,
+                    lock_ttl: 3000,
+                    try_one_pc: true,
+                    ..Default::default()
+                };
+                let response = self.store.kv_prewrite(request).await;
+                response.is_ok_and(|response| response.get_ref().one_pc_commit_ts != 0)
+            } else {
+                let (cf, ttl) = (family.to_owned(), hours * HOUR);
+                let request = pb::RawPutRequest { context, key, value, cf, ttl, for_cas: false };
+                let response = self.store.raw_put(request).await.map(|r| r.into_inner());
+                response.is_ok_and(|r| r.error.is_empty() && r.region_error.is_none())
+            };
+            if is_accepted {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn split_at(&self, keys: &[Bytes]) {
+        let bound = |key: &Bytes| if self.is_encoded { key::encode(key) } else { key.clone() };
+        let bounds: Vec<Bytes> = keys.iter().map(bound).collect();
+        while self.client.split_regions(&bounds).await.unwrap() < 100 {}
+    }
+
+    /// Reads every region, one first byte at a time.
+    async fn contents(&mut self) -> Contents {
+        let mut found = Contents::new();
+        for region in self.regions().await {
+            let bound = |bound: &Bytes| match self.is_encoded && !bound.is_empty() {
+                true => key::decode_exact(bound).unwrap().into(),
+                false => bound.clone(),
+            };
+            let keys =
+                KeyRange { start: bound(&region.range.start), end: bound(&region.range.end) };
+            for first in 0..=u8::MAX {
+                let range = KeyRange::new(vec![first], key::prefix_end(&[first])).intersect(&keys);
+                for version in VERSIONS.into_iter().filter(|_| !range.is_empty()) {
+                    let context = context(&region, version);
+                    // A v1 cluster holds one kind of data, but does not reject reads of the other.
+                    let may_be_raw = !self.is_encoded || version == ApiVersion::V2;
+                    if may_be_raw && self.read_raw(&context, &range, &mut found).await {
+                        break;
+                    }
+                    if self.is_encoded {
+                        self.read_txn(context, &range, &mut found).await;
+                    }
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns whether the store holds raw data in this range.
+    async fn read_raw(
+        &mut self,
+        context: &Option<pb::Context>,
+        range: &KeyRange,
+        found: &mut Contents,
+    ) -> bool {
+        for family in FAMILIES {
+            let request = pb::RawScanRequest {
+                context: context.clone(),
+                start_key: range.start.clone(),
+                end_key: range.end.clone(),
+                limit: 1000,
+                cf: family.to_owned(),
+                ..Default::default()
+            };
+            let Ok(response) = self.store.raw_scan(request).await else { return false };
+            let response = response.into_inner();
+            if response.region_error.is_some() || response.kvs.iter().any(|kv| kv.error.is_some()) {
+                return false;
+            }
+            for pb::KvPair { key, value, .. } in response.kvs {
+                let (context, cf) = (context.clone(), family.to_owned());
+                let request = pb::RawGetKeyTtlRequest { context, key: key.clone(), cf };
+                let ttl = self.store.raw_get_key_ttl(request).await.unwrap().into_inner().ttl;
+                found.insert((family, key), (value, (ttl + HOUR / 2) / HOUR));
+            }
+        }
+        true
+    }
+
+    async fn read_txn(
+        &mut self,
+        context: Option<pb::Context>,
+        range: &KeyRange,
+        found: &mut Contents,
+    ) {
+        let request = pb::ScanRequest {
+            context,
+            start_key: range.start.clone(),
+            end_key: range.end.clone(),
+            limit: 1000,
+            version: self.client.timestamp().await.unwrap().0,
+            ..Default::default()
+        };
+        let response = self.store.kv_scan(request).await;
+        let pairs = response.into_iter().flat_map(|response| response.into_inner().pairs);
+        found.extend(
+            pairs
+                .filter(|pair| pair.error.is_none())
+                .map(|pair| ((TXN, pair.key), (pair.value, 0))),
+        );
+    }
+}
+
+fn context(region: &Region, version: ApiVersion) -> Option<pb::Context> {
+    Some(pb::Context {
+        region_id: region.id.0,
+        region_epoch: Some(epoch_to_proto(region.epoch)),
+        peer: Some(peer_to_proto(&region.peers[0])),
+        api_version: version.into(),
+        ..Default::default()
+    })
+}
+
+fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
+    from[rng.u64() as usize % from.len()]
+}
+
+/// Keyspace ids. Some get a name, and the others hold keys without being registered.
+const IDS: [u32; 6] = [0, 1, 2, 255, 0x01_0000, 0xff_ffff];
+
+fn random_key(rng: &mut Rng) -> Bytes {
+    let any = rng.u64() as u8;
+    let mut key = vec![pick(rng, &[b'm', b't', b'x', b'x', b'r', b'r', any])];
+    key.extend(&pick(rng, &IDS).to_be_bytes()[1..]);
+    key.extend(rng.u64().to_be_bytes());
+    key.truncate(pick(rng, &[1, 3, 4, 5, 8, 12, 12, 12]));
+    key.into()
+}
+
+async fn create_random_keyspaces(rng: &mut Rng, client: &Client) {
+    for id in &IDS[1..] {
+        let mut keyspace = Keyspace::new(*id, format!("tenant-{id}"));
+        keyspace.state = KeyspaceState::from_byte(pick(rng, &[0, 0, 1, 2, 3])).unwrap();
+        keyspace.config.insert("owner".to_owned(), rng.u64().to_string());
+        if pick(rng, &[true, true, false]) {
+            client.create_keyspace(&keyspace).await.unwrap();
+        }
+    }
+}
+
+async fn round_trip(seed: u64) {
+    let rng = &mut Rng::new(seed);
+    let raw = &FAMILIES[..];
+    let (api, families) = match seed % 6 {
+        0 => (ApiMode::V1, &[TXN][..]),
+        1 => (ApiMode::V1, raw),
+        2 => (ApiMode::V1Ttl, raw),
+        _ => (ApiMode::V2, &[TXN, TXN, TXN, "default", "lock", "write"][..]),
+    };
+    let is_encoded = families.contains(&TXN);
+    let mut source = Site::start(api, is_encoded).await;
+    if api == ApiMode::V2 {
+        create_random_keyspaces(rng, &source.client).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().to_str().unwrap();
+    let mut written = Contents::new();
+    for number in 0..200 {
+        let (family, key) = (pick(rng, families), random_key(rng));
+        let has_ttl = api != ApiMode::V1 && family != TXN;
+        let hours = if has_ttl { pick(rng, &[0, 0, 2, 50]) } else { 0 };
+        let value = Bytes::from(rng.u64().to_string());
+        if source.put(family, &key, &value, hours).await {
+            written.insert((family, key), (value, hours));
+        }
+        // With odd seeds, the restored backup is an incremental one.
+        if number == 150 && seed % 2 == 1 {
+            tinykv(&source.cluster, &["backup", dir]);
+        }
+    }
+    source.split_at(&(0..rng.u64() % 6).map(|_| random_key(rng)).collect::<Vec<_>>()).await;
+    assert!(30 < written.len(), "seed {seed}: the store accepted only {} keys", written.len());
+    assert_eq!(source.contents().await, written, "seed {seed}: the source");
+
+    tinykv(&source.cluster, &["backup", dir]);
+    let mut restored = Site::start(api, is_encoded).await;
+    tinykv(&restored.cluster, &["restore", dir]);
+    assert_eq!(restored.contents().await, written, "seed {seed}: the restored cluster");
+    let keyspaces = source.client.keyspaces().await.unwrap();
+    assert_eq!(restored.client.keyspaces().await.unwrap(), keyspaces, "seed {seed}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_backup_equals_its_source() {
+    let seeds = std::env::var("TINYKV_BACKUP_SEEDS").map_or(6, |count| count.parse().unwrap());
+    for seed in 0..seeds {
+        round_trip(seed).await;
+    }
+}
