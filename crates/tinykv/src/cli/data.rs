@@ -39,6 +39,9 @@ pub(super) struct SpaceArgs {
     /// Use transactions.
     #[arg(long, help_heading = "Data")]
     pub txn: bool,
+    /// Use this keyspace (API mode v2) [default: DEFAULT].
+    #[arg(long, value_name = "NAME", help_heading = "Data")]
+    pub keyspace: Option<String>,
 }
 
 fn parse_cf(name: &str) -> Result<Cf, String> {
@@ -263,7 +266,7 @@ fn delete_keys(
 ) -> Result<(), CliError> {
     if !yes {
         let found = block_on(async {
-            let client = connect(global).await?;
+            let client = space.connect(global).await?;
             let (page, direction) = (limits::CLIENT_SCAN_PAGE, Direction::Forward);
             Ok(match space.mode(&client).await? {
                 KeyMode::Raw => {
@@ -332,7 +335,7 @@ fn value(text: String) -> Result<Bytes, CliError> {
 
 fn run(global: &Global, space: &SpaceArgs, op: Op) -> Result<(), CliError> {
     block_on(async {
-        let client = connect(global).await?;
+        let client = space.connect(global).await?;
         let mut out = io::BufWriter::new(io::stdout().lock());
         match space.mode(&client).await? {
             KeyMode::Raw => {
@@ -348,6 +351,23 @@ fn run(global: &Global, space: &SpaceArgs, op: Op) -> Result<(), CliError> {
 }
 
 impl SpaceArgs {
+    /// Connects to the cluster and selects the keyspace.
+    pub(super) async fn connect(&self, global: &Global) -> Result<Client, CliError> {
+        let client = connect(global).await?;
+        let Some(name) = &self.keyspace else { return Ok(client) };
+        client.with_keyspace(name).await.map_err(|error| match error.code() {
+            Code::ApiVersionMismatch => CliError::from(error)
+                .with_cause("A cluster in API mode v1 or v1ttl has no keyspaces.")
+                .with_remedy("omit --keyspace"),
+            Code::InvalidRequest => CliError::from(error)
+                .with_cause("Commands work only on an enabled keyspace. Names are case-sensitive.")
+                .with_remedy(
+                    "GET /pd/api/v2/keyspaces on a scheduler lists keyspaces, and POST creates one",
+                ),
+            _ => error.into(),
+        })
+    }
+
     /// Which kind of keys is meant: what was said, else what the cluster holds, else raw ones.
     pub(super) async fn mode(&self, client: &Client) -> Result<KeyMode, CliError> {
         Ok(match (self.raw, self.txn) {

@@ -9,7 +9,7 @@ use types::{ApiMode, KeyMode};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, SpaceArgs, block_on, connect, parse_key},
+    data::{Key, SpaceArgs, block_on, parse_key},
     pd::{self, Method},
 };
 
@@ -122,7 +122,7 @@ async fn wanted(global: &Global, action: Action) -> Result<Value, CliError> {
             json!({ "name": "split-region", "region_id": region, "policy": "approximate" })
         }
         Action::Split { region, keys, space } => {
-            let client = connect(global).await?;
+            let client = space.connect(global).await?;
             let state = client.cluster_state().await?;
             let is_known = space.raw || space.txn || state.key_mode.is_some();
             if state.api_mode == ApiMode::V1 && !is_known {

@@ -13,7 +13,7 @@ use types::{KeyMode, StoreId};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, SpaceArgs, block_on, connect, parse_key},
+    data::{Key, SpaceArgs, block_on, parse_key},
     output::{self, Align, escape, table},
     pd::{self, Method},
     status::{Facts, is_served},
@@ -42,7 +42,7 @@ pub(super) struct RegionsArgs {
 /// Runs `tinykv regions`.
 pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     let text = block_on(async {
-        let client = connect(global).await?;
+        let client = args.space.connect(global).await?;
         let layout = match args.space.mode(&client).await? {
             KeyMode::Raw => client.layout(),
             KeyMode::Txn => client.txn_layout(),

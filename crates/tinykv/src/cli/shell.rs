@@ -53,7 +53,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let (client, mode) = runtime.block_on(data::until_interrupted(async {
-        let client = data::connect(global).await?;
+        let client = args.space.connect(global).await?;
         let mode = args.space.mode(&client).await?;
         Ok((client, mode))
     }))?;

@@ -20,7 +20,7 @@ use types::{Bytes, Code, KeyMode, KeyRange, limits};
 
 use super::{
     CliError, Global,
-    data::{self, Key, SpaceArgs, block_on, connect, parse_key},
+    data::{self, Key, SpaceArgs, block_on, parse_key},
     output::count,
 };
 
@@ -113,7 +113,7 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     let text = args.text;
     let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
     block_on(async {
-        let client = connect(global).await?;
+        let client = text.space.connect(global).await?;
         let mut pairs = Pairs::new(&client, space(&client, &text.space).await?, range).await?;
         let (out, replaced): (Box<dyn Write>, _) = match text.file() {
             Some(path) => {
@@ -166,7 +166,7 @@ pub(super) fn import(global: &Global, args: ImportArgs) -> Result<(), CliError> 
         TextFormat::Csv => Box::new(csv::Rows::new(input)),
     };
     block_on(async {
-        let client = connect(global).await?;
+        let client = text.space.connect(global).await?;
         let space = space(&client, &text.space).await?;
         let mut written = 0;
         loop {
