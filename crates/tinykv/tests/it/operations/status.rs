@@ -1,14 +1,22 @@
 //! The advice that `tinykv status` gives about lost stores and GC barriers.
 
-use super::{page::Section, site::Site};
-use crate::processes::{Running, TINYKV, output};
+use std::time::Duration;
 
-/// Removes the barrier that a backup leaves.
+use client::{Client, Options};
+
+use super::{page::Section, site::Site};
+use crate::processes::{Running, TINYKV, block_on, output};
+
+/// Removes a barrier like the one that a backup leaves.
 pub(super) fn old_versions(section: &Section, site: &mut Site) {
-    site.ok("tinykv backup for-a-barrier");
-    let barriers = site.ok("tinykv barriers -o plain");
-    let name = barriers.split('\t').next().unwrap();
-    assert!(name.starts_with("tinykv-backup-"), "{barriers}");
+    let name = "tinykv-backup-20200101-020000-000";
+    block_on(async {
+        let client =
+            Client::connect([site.here("10.0.0.1:2379")], Options::default()).await.unwrap();
+        let at = client.timestamp().await.unwrap();
+        assert!(client.txn().hold_versions(name, at, Duration::from_secs(3600)).await.unwrap());
+    });
+    assert!(site.ok("tinykv barriers -o plain").starts_with(name));
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
 }
