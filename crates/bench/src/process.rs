@@ -128,11 +128,11 @@ impl MachineTicks {
 /// The process of this machine that listens at `address` (host:port). `None`: another machine, or not to be seen.
 /// This process itself is no answer: its costs are the client's.
 pub(crate) fn listener(address: &str) -> Option<u32> {
-    let address = resolve(address).find(|address| is_local(address.ip()))?;
-    let inode = ["/proc/net/tcp", "/proc/net/tcp6"]
-        .into_iter()
-        .filter_map(|file| fs::read_to_string(file).ok())
-        .find_map(|table| listening_inode(&table, address))?;
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).ok());
+    // A host name may have several addresses, and the server listens on one of them.
+    let inode = resolve(address).filter(|address| is_local(address.ip())).find_map(|address| {
+        tables.iter().flatten().find_map(|table| listening_inode(table, address))
+    })?;
     let target = format!("socket:[{inode}]");
     let pids = fs::read_dir("/proc")
         .ok()?

@@ -44,10 +44,24 @@ pub(crate) enum Protocol {
 
 /// Opens a listening socket. Port 0 takes a free one.
 pub(crate) async fn bind(addr: &str) -> io::Result<TcpListener> {
+    // A name that does not resolve is like an address that the machine does not have: both may appear after a boot.
+    let unresolved = |error: io::Error| match error.kind() {
+        io::ErrorKind::InvalidInput => error,
+        _ => io::Error::new(io::ErrorKind::AddrNotAvailable, error),
+    };
+    bind_first(tokio::net::lookup_host(addr).await.map_err(unresolved)?.collect())
+}
+
+/// Listens on the first address of a host name that this machine has. Other machines dial the same name, so loopback addresses
+/// come last.
+fn bind_first(mut addrs: Vec<SocketAddr>) -> io::Result<TcpListener> {
+    addrs.sort_by_key(|addr| addr.ip().is_loopback());
     let mut last = None;
-    for addr in tokio::net::lookup_host(addr).await? {
+    for addr in addrs {
         match bind_one(addr) {
             Ok(listener) => return Ok(listener),
+            // With the next address, two servers would share the name and the port.
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
             Err(error) => last = Some(error),
         }
     }
@@ -62,6 +76,10 @@ fn bind_one(addr: SocketAddr) -> io::Result<TcpListener> {
     // A restart must not wait for the connections of its predecessor to time out.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+    if addr.is_ipv6() && addr.ip().is_unspecified() {
+        // `[::]` may advertise an IPv4 address, so it must accept IPv4 whatever the system's default is.
+        socket.set_only_v6(false)?;
+    }
     socket.bind(&addr.into())?;
     socket.listen(1024)?;
     TcpListener::from_std(socket.into())
@@ -205,4 +223,20 @@ pub(crate) async fn until_draining(mut phase: watch::Receiver<Phase>) {
 async fn until(phase: &mut watch::Receiver<Phase>, wanted: Phase) {
     // An error means that whoever drives the phases is gone, which is the end as well.
     let _ = phase.wait_for(|phase| *phase >= wanted).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_with_several_addresses_has_one_listener() {
+        let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
+        // The machine has no address of the documentation range.
+        let listener = bind_first(vec![addr("192.0.2.1:0"), addr("127.0.0.1:0")]).unwrap();
+        let taken = listener.local_addr().unwrap();
+        assert!(taken.ip().is_loopback());
+        let second = bind_first(vec![taken, addr("[::1]:0")]).unwrap_err();
+        assert_eq!(second.kind(), io::ErrorKind::AddrInUse);
+    }
 }

@@ -1,9 +1,12 @@
 //! A whole cluster inside the caller's process.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use client::Client;
-use server::{Config, Ready, Roles, Server, config::EngineKind};
+use server::{
+    Config, Ready, Roles, Server,
+    config::{EngineKind, as_configured},
+};
 use tokio::runtime::Runtime;
 use types::{ApiMode, Code, limits};
 
@@ -77,10 +80,14 @@ impl ClusterBuilder {
     pub async fn start(self) -> Result<Cluster> {
         let runtime = crate::runtime(self.threads)?;
         let server = runtime
-            .spawn(Server::start(self.config, Roles::ALL))
+            .spawn(Server::start(self.config.clone(), Roles::ALL))
             .await
             .map_err(|error| Error::new(Code::Bug, error.to_string()))??;
-        Ok(Cluster { server: Some(server), runtime: Some(Arc::new(runtime)) })
+        Ok(Cluster {
+            config: Box::new(self.config),
+            server: Some(server),
+            runtime: Some(Arc::new(runtime)),
+        })
     }
 }
 
@@ -89,6 +96,7 @@ impl ClusterBuilder {
 /// Dropping it stops its threads at once, as a kill would; [`Cluster::shutdown`] stops it in order.
 #[derive(Debug)]
 pub struct Cluster {
+    config: Box<Config>,
     server: Option<Server>,
     runtime: Option<Arc<Runtime>>,
 }
@@ -105,17 +113,17 @@ impl Cluster {
 
     /// What clients dial: the schedulers' addresses.
     pub fn endpoints(&self) -> Vec<String> {
-        self.ready().schedulers.iter().map(ToString::to_string).collect()
+        addresses(&self.config.scheduler.addr, &self.ready().schedulers)
     }
 
     /// The stores' addresses.
     pub fn stores(&self) -> Vec<String> {
-        self.ready().stores.iter().map(ToString::to_string).collect()
+        addresses(&self.config.server.addr, &self.ready().stores)
     }
 
     /// The addresses of the stores' HTTP servers.
     pub fn status_addresses(&self) -> Vec<String> {
-        self.ready().statuses.iter().map(ToString::to_string).collect()
+        addresses(&self.config.server.status_addr, &self.ready().statuses)
     }
 
     /// A client of this cluster, with its certificate if it has one.
@@ -149,6 +157,11 @@ impl Drop for Cluster {
             stop_runtime(runtime);
         }
     }
+}
+
+/// The addresses of the sockets that were opened for the setting `listen`, with its host name if it has one.
+fn addresses(listen: &str, bound: &[SocketAddr]) -> Vec<String> {
+    bound.iter().map(|bound| as_configured(listen, *bound)).collect()
 }
 
 /// Ends a runtime from anywhere, also from inside another one, where waiting is forbidden.

@@ -14,7 +14,11 @@ impl Config {
             true => address::host_port,
             false => address::host_port_with_tls,
         };
-        let tidy = |text: &str| host_port(text).unwrap_or(text).to_owned();
+        // An IPv6 address has many spellings, and addresses are compared as strings.
+        let tidy = |text: &str| {
+            let text = host_port(text).unwrap_or(text);
+            text.parse::<SocketAddr>().map_or_else(|_| text.to_owned(), |addr| addr.to_string())
+        };
         for addr in [
             &mut self.server.addr,
             &mut self.server.advertise_addr,
@@ -29,6 +33,29 @@ impl Config {
         {
             *list = list.iter().flat_map(|text| address::several(text)).map(tidy).collect();
         }
+    }
+
+    /// The address that scheduler number `nth` of this process (from 0) advertises when it listens at `bound`.
+    pub fn scheduler_address(&self, nth: usize, bound: SocketAddr) -> String {
+        let scheduler = &self.scheduler;
+        if !scheduler.advertise_addr.is_empty() {
+            return advertised(&self::nth(&scheduler.advertise_addr, nth), bound);
+        }
+        let named = advertised(&as_configured(&scheduler.addr, bound), bound);
+        // A scheduler may listen on a host name while the initial cluster lists its IP address.
+        let is_listed = |address: &String| scheduler.initial_cluster.contains(address);
+        Some(bound.to_string()).filter(|ip| is_listed(ip) && !is_listed(&named)).unwrap_or(named)
+    }
+}
+
+/// The address `bound` of a socket that was opened for the setting `listen`, with the setting's host name if it has one.
+/// Certificates are issued for the name, and the name may resolve to another IP address later.
+pub fn as_configured(listen: &str, bound: SocketAddr) -> String {
+    match listen.parse::<Address>() {
+        Ok(listen) if listen.host.parse::<IpAddr>().is_err() && !bound.ip().is_unspecified() => {
+            listen.with_port(bound.port()).to_string()
+        }
+        _ => bound.to_string(),
     }
 }
 
@@ -70,5 +97,17 @@ mod tests {
         assert_eq!(advertised("10.0.0.5:0", bound), "10.0.0.5:4321");
         assert_eq!(advertised("", "0.0.0.0:77".parse().unwrap()), "127.0.0.1:77");
         assert_eq!(advertised("", "[::]:77".parse().unwrap()), "[::1]:77");
+    }
+
+    #[test]
+    fn a_scheduler_advertises_its_host_name() {
+        let (mut config, bound) = (Config::default(), "10.0.0.5:4321".parse().unwrap());
+        config.scheduler.addr = "pd-1.example:0".to_owned();
+        assert_eq!(config.scheduler_address(0, bound), "pd-1.example:4321");
+        config.scheduler.initial_cluster = vec!["10.0.0.5:4321".to_owned()];
+        assert_eq!(config.scheduler_address(0, bound), "10.0.0.5:4321");
+        config.scheduler.advertise_addr = "public.example:2379".to_owned();
+        assert_eq!(config.scheduler_address(2, bound), "public.example:2381");
+        assert_eq!(as_configured("[::1]:0", "[::1]:7".parse().unwrap()), "[::1]:7");
     }
 }

@@ -44,6 +44,16 @@ impl fmt::Display for Origin {
     }
 }
 
+/// Where a process gets its API mode from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ApiModeSource {
+    /// `storage.api` was set. The process takes part only in a cluster with that mode.
+    Setting,
+    /// `storage.api` was not set. The process adopts the cluster's mode, which the first store chooses.
+    Cluster,
+}
+
 /// The defaults to start from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Base {
@@ -169,6 +179,14 @@ impl Loaded {
     /// Where the value of a setting came from.
     pub fn origin(&self, setting: &str) -> Origin {
         self.origins.get(setting).cloned().unwrap_or_default()
+    }
+
+    /// Whether the process requires its `storage.api` or adopts the cluster's.
+    pub fn api_source(&self) -> ApiModeSource {
+        match self.origin("storage.api") {
+            Origin::Default | Origin::Detected(_) => ApiModeSource::Cluster,
+            _ => ApiModeSource::Setting,
+        }
     }
 
     /// Every setting as (full name, value as people read it, origin), in the order of the sample file.
@@ -457,11 +475,22 @@ impl Layers {
         if !listen.is_wildcard() || !scheduler.advertise_addr.is_empty() {
             return;
         }
-        let (host, how) = match machine.address {
+        // `[::]` accepts both families. It advertises IPv6 if the other schedulers use that, or if there is nothing else.
+        let is_ipv6 = listen.host.contains(':');
+        let mut others = scheduler.initial_cluster.iter().chain(&scheduler.join);
+        let ipv6 = machine.ipv6_address.filter(|_| is_ipv6);
+        let address = match others.any(|other| other.starts_with('[')) && is_ipv6 {
+            true => ipv6,
+            false => machine.address.or(ipv6),
+        };
+        let (host, how) = match address {
             Some(ip) => {
                 (ip.to_string(), "the address by which others most likely reach this machine")
             }
-            None => ("127.0.0.1".to_owned(), "this machine is on no network"),
+            None => {
+                let loopback = if is_ipv6 { "::1" } else { "127.0.0.1" };
+                (loopback.to_owned(), "this machine is on no network")
+            }
         };
         scheduler.advertise_addr = Address { host, port: listen.port }.to_string();
         self.origins.insert("scheduler.advertise-addr", Origin::Detected(how.to_owned()));

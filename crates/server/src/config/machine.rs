@@ -20,6 +20,8 @@ pub struct Machine {
     pub is_memory_limited: bool,
     /// What other machines most likely reach this one by.
     pub address: Option<IpAddr>,
+    /// The IPv6 address that other machines most likely reach this one by.
+    pub ipv6_address: Option<IpAddr>,
     /// The machine's name.
     pub hostname: Option<String>,
     /// Processors that this process may use; 0 if unknown.
@@ -35,6 +37,7 @@ impl Machine {
             memory,
             is_memory_limited,
             address: likely_address(),
+            ipv6_address: likely_ipv6_address(),
             hostname: read(Path::new("/proc/sys/kernel/hostname"))
                 .map(|name| name.trim().to_owned()),
             processors: Machine::processors(),
@@ -55,6 +58,14 @@ pub(super) fn likely_address() -> Option<IpAddr> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let far = std::iter::once(FAR).chain(neighbours(&routes));
     far.map(|far| SocketAddr::new(far.into(), 9)).find_map(address_toward)
+}
+
+/// The source address of the default IPv6 route. A link-local address is useless to others without its zone.
+pub(super) fn likely_ipv6_address() -> Option<IpAddr> {
+    // An address of the documentation range (RFC 3849).
+    const FAR: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    address_toward(SocketAddr::new(FAR.into(), 9)).filter(|ip| !is_link_local(ip))
 }
 
 /// An address on each network of the kernel's table of routes.

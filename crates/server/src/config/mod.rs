@@ -32,9 +32,9 @@ mod value;
 #[cfg(test)]
 mod tests;
 
-pub use address::advertised;
+pub use address::{advertised, as_configured};
 pub use client::ClientSettings;
-pub use load::{Base, File, Flag, Loaded, Origin, Sources, load};
+pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use problem::{LoadError, Location, Problem};
 pub(crate) use reach::reachable_address;
@@ -155,9 +155,11 @@ settings! {
         /// others most likely reach this machine.
         advertise_addr "scheduler.advertise-addr": String = String::new();
         /// Addresses of all schedulers with which a new cluster begins, this one among them, in any order. The cluster
-        /// is there when most of them are. Empty: this one begins alone. No effect when there are data.
+        /// is there when most of them are. Empty: this one begins alone. A scheduler that has data uses the
+        /// list only to find members whose addresses have changed.
         initial_cluster "scheduler.initial-cluster": Vec<String> = Vec::new();
-        /// Addresses of schedulers whose cluster this one joins, if it has no data. Empty: it begins a new one.
+        /// Addresses of schedulers whose cluster this one joins, if it has no data. Empty: it begins a new one. A
+        /// scheduler that has data uses the list only to find members whose addresses have changed.
         join "scheduler.join": Vec<String> = Vec::new();
         /// Schedulers that a store joins when its process has none of its own, and that the command line asks.
         endpoints "scheduler.endpoints": Vec<String> = vec!["127.0.0.1:2379".to_owned()];
@@ -213,7 +215,8 @@ settings! {
     /// How data are kept.
     storage: StorageSettings {
         /// API mode, fixed when the cluster is created. v1: the first write decides between raw and transactional.
-        /// v1ttl: raw with time to live. v2: both, in keyspaces, with time to live.
+        /// v1ttl: raw with time to live. v2: both, in keyspaces, with time to live. A node without this setting adopts
+        /// the cluster's mode. If no scheduler has it, the first store decides.
         api "storage.api": ApiMode = ApiMode::V1;
         /// Engine of the store: fjall, rocksdb (if compiled in), or memory, which keeps nothing.
         engine "storage.engine": EngineKind = EngineKind::Fjall;

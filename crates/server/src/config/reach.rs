@@ -3,16 +3,19 @@
 use std::net::SocketAddr;
 
 use super::{
-    Config, advertised,
-    machine::{address_toward, likely_address},
+    Config, advertised, as_configured,
+    machine::{address_toward, likely_address, likely_ipv6_address},
 };
 
 /// What others dial to reach a store that listens at `bound`: the setting, or the address where it listens. If that is every
 /// interface, it is the address from which this machine speaks to its scheduler, where the other stores are as well; with a
 /// scheduler on the same machine, the one by which others most likely reach it. Without a network nobody else is there.
 pub(crate) async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
-    if !config.server.advertise_addr.is_empty() || !bound.ip().is_unspecified() {
+    if !config.server.advertise_addr.is_empty() {
         return advertised(&config.server.advertise_addr, bound);
+    }
+    if !bound.ip().is_unspecified() {
+        return advertised(&as_configured(&config.server.addr, bound), bound);
     }
     let mut far = Vec::new();
     for endpoint in &config.scheduler.endpoints {
@@ -21,7 +24,8 @@ pub(crate) async fn reachable_address(config: &Config, bound: SocketAddr) -> Str
     }
     // A socket for IPv6 takes both kinds of connections.
     let mut far = far.into_iter().filter(|far| bound.is_ipv6() || far.is_ipv4());
-    match far.find_map(address_toward).or_else(likely_address) {
+    let likely_ipv6 = || bound.is_ipv6().then(likely_ipv6_address).flatten();
+    match far.find_map(address_toward).or_else(likely_address).or_else(likely_ipv6) {
         Some(ip) => SocketAddr::new(ip, bound.port()).to_string(),
         None => advertised("", bound),
     }
@@ -37,6 +41,8 @@ mod tests {
         let (bound, wildcard) =
             ("127.0.0.1:7".parse().unwrap(), "0.0.0.0:7".parse::<SocketAddr>().unwrap());
         assert_eq!(reachable_address(&config, bound).await, "127.0.0.1:7");
+        config.server.addr = "store-1.example:0".to_owned();
+        assert_eq!(reachable_address(&config, bound).await, "store-1.example:7");
         config.server.advertise_addr = "10.0.0.5:0".to_owned();
         assert_eq!(reachable_address(&config, wildcard).await, "10.0.0.5:7");
     }

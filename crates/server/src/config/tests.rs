@@ -468,6 +468,42 @@ fn an_advertised_wildcard_is_refused_and_a_listening_one_resolved() {
 }
 
 #[test]
+fn lists_of_addresses_keep_the_brackets_of_ipv6() {
+    for list in [
+        "[::1]:1,pd:2,[fd00::3]:3",
+        "[::1]:1 pd:2; [FD00:0::3]:3",
+        "http://[::1]:1,http://pd:2,http://[fd00::3]:3/",
+        "[[::1]:1,pd:2,[fd00::3]:3]",
+        "[\"[::1]:1\", 'pd:2', \"[fd00::3]:3\"]",
+    ] {
+        let settings =
+            ["endpoints", "initial-cluster"].map(|key| format!("scheduler.{key}={list}"));
+        let sources = Sources { settings: settings.into(), ..Sources::new(Base::Dev) };
+        let scheduler = load(sources).unwrap().config.scheduler;
+        assert_eq!(scheduler.endpoints, ["[::1]:1", "pd:2", "[fd00::3]:3"], "{list}");
+        assert_eq!(scheduler.initial_cluster, scheduler.endpoints, "{list}");
+    }
+    for wrong in ["[::1]", "::1:2379", "[::x]:2379"] {
+        let errors = errors_of(&format!("scheduler.join = '{wrong}'"));
+        assert!(errors.contains(&format!("takes HOST:PORT, not \"{wrong}\"")), "{errors}");
+    }
+}
+
+#[test]
+fn a_scheduler_on_every_ipv6_interface_advertises_the_family_of_its_peers() {
+    let advertised = |ipv4: Option<&str>, text: &str| {
+        let address = ipv4.map(|ip| ip.parse().unwrap());
+        let machine =
+            Machine { address, ipv6_address: "fd00::5".parse().ok(), ..Machine::default() };
+        load(Sources { machine, ..with_file(text) }).unwrap().config.scheduler.advertise_addr
+    };
+    let joining = "[scheduler]\naddr = '[::]:1'\njoin = ['[fd00::6]:1']";
+    assert_eq!(advertised(Some("10.0.0.5"), joining), "[fd00::5]:1");
+    assert_eq!(advertised(None, "scheduler.addr = '[::]:1'"), "[fd00::5]:1");
+    assert_eq!(advertised(None, "scheduler.addr = '0.0.0.0:1'"), "127.0.0.1:1");
+}
+
+#[test]
 fn values_that_contradict_each_other_are_refused() {
     let text = "\
 [server]

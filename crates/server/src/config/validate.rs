@@ -251,7 +251,7 @@ fn addresses(config: &Config, machine: &Machine, roles: Roles, found: &mut Vec<F
         match text.parse::<Address>() {
             Err(why) => found.push(Finding::no_address(setting, &why)),
             Ok(address) if address.is_wildcard() => {
-                let remedy = machine.address.map(|ip| {
+                let remedy = machine.address.or(machine.ipv6_address).map(|ip| {
                     let dialled = Address { host: ip.to_string(), port: address.port };
                     format!("{flag} {dialled} (address of this host)")
                 });

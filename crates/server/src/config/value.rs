@@ -3,7 +3,7 @@
 //! Invariant: what [`SettingValue::to_toml`] writes, [`SettingValue::read`] reads as the same value. The sample file
 //! and `config show` stand on it.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, fmt, net::Ipv6Addr, path::PathBuf, str::FromStr, time::Duration};
 
 use types::{ApiMode, typed};
 
@@ -239,18 +239,42 @@ impl SettingValue for Duration {
     }
 }
 
+/// The names or addresses in a string, which may also be written as in a file: `["a", "b"]`. The brackets of an IPv6 address
+/// belong to the item.
+fn list_items(text: &str) -> Vec<String> {
+    let mut items = Vec::new();
+    for word in text.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)) {
+        let (mut item, mut rest) = (String::new(), word);
+        while let Some(at) = rest.find(['[', ']']) {
+            let host = ipv6_host(&rest[at..]);
+            item.push_str(&rest[..at]);
+            match host {
+                Some(host) => item.push_str(host),
+                None => items.push(std::mem::take(&mut item)),
+            }
+            rest = &rest[at + host.map_or(1, str::len)..];
+        }
+        items.push(item + rest);
+    }
+    items.retain(|item| !item.is_empty());
+    items
+}
+
+/// The bracketed host at the start of `text`. A malformed host counts if a port follows it, so that the error quotes it intact.
+fn ipv6_host(text: &str) -> Option<&str> {
+    let (host, rest) = text.strip_prefix('[')?.split_once(']')?;
+    let is_host =
+        !host.contains('[') && (rest.starts_with(':') || host.parse::<Ipv6Addr>().is_ok());
+    is_host.then(|| &text[..host.len() + 2])
+}
+
 impl SettingValue for Vec<String> {
     const TAKES: &'static str = "a list of strings";
 
     fn read(input: &Input) -> Result<Vec<String>, String> {
         match input {
             Input::List(items) => Ok(items.clone()),
-            // Names and addresses, which have none of these in them. In a file it would be ["a", "b"].
-            Input::Text(text) => Ok(text
-                .split(|c: char| c.is_whitespace() || ",;[]\"'".contains(c))
-                .filter(|item| !item.is_empty())
-                .map(str::to_owned)
-                .collect()),
+            Input::Text(text) => Ok(list_items(text)),
             other => Err(other.mismatch(Self::TAKES)),
         }
     }
