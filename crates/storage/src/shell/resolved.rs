@@ -23,15 +23,25 @@ impl Commits for Transactions {
 }
 
 impl Storage {
-    /// A timestamp for [`resolve`](Storage::resolve). `None`: there are no transactions here, or the scheduler does not
-    /// answer.
+    /// The kind of data that this store is limited to. `None`: it holds both kinds, or the first write has not decided yet.
+    fn only_kind(&self) -> Option<KeyMode> {
+        match self.ident().api {
+            ApiMode::V1 => self.key_mode(),
+            ApiMode::V1Ttl => Some(KeyMode::Raw),
+            ApiMode::V2 => None,
+        }
+    }
+
+    /// Whether this store is known to serve transactions.
+    pub fn has_transactions(&self) -> bool {
+        self.ident().api == ApiMode::V2 || self.only_kind() == Some(KeyMode::Txn)
+    }
+
+    /// A timestamp for [`resolve`](Storage::resolve). `None`: the scheduler does not respond.
+    ///
+    /// As in TiKV, the resolved timestamp advances whatever the data are. Clients take 0 for "unknown".
     pub async fn ts_to_resolve(&self) -> Option<TimeStamp> {
-        let has_transactions = match (self.ident().api, self.key_mode()) {
-            (ApiMode::V1, Some(KeyMode::Txn)) | (ApiMode::V2, _) => true,
-            (ApiMode::V1, _) | (ApiMode::V1Ttl, _) => false,
-        };
-        let executor = self.inner().executor();
-        let timestamps = executor.timestamps.as_ref().filter(|_| has_transactions)?;
+        let timestamps = self.inner().executor().timestamps.as_ref()?;
         let ts = timestamps.timestamp().await.ok()?;
         self.learn_given(ts).await.ok()?;
         Some(ts)
@@ -45,6 +55,11 @@ impl Storage {
     /// The engine failed.
     pub fn resolve(&self, since: u64, ts: TimeStamp) -> Result<()> {
         let replicated = self.inner().replicated();
+        if self.only_kind() == Some(KeyMode::Raw) {
+            // No transaction can ever commit here, and the lock column family may hold raw values.
+            replicated.handle.resolve(since, ts, Vec::new());
+            return Ok(());
+        }
         let memory = self.inner().executor().memory();
         memory.raise_max_ts(ts);
         let under_way = memory.open_at(&KeyRange::all(), ts);

@@ -45,7 +45,9 @@ pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, every
     let store = storage.ident().store_id;
     loop {
         let asked = port.now();
-        if let Some(ts) = storage.ts_to_resolve().await {
+        if storage.has_transactions()
+            && let Some(ts) = storage.ts_to_resolve().await
+        {
             storage.record_seen(ts).expect("the memory engine can be written");
             port.wish(Wish::Recorded(store, (asked, ts)));
         }
