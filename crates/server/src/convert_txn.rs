@@ -223,6 +223,7 @@ pub(crate) fn wait_to_proto(edge: &WaitFor) -> deadlock::WaitForEntry {
         wait_for_txn: edge.wait_for_ts.0,
         key_hash: txn::deadlock::key_hash(&edge.key),
         key: edge.key.clone(),
+        resource_group_tag: edge.tag.clone(),
         ..deadlock::WaitForEntry::default()
     }
 }
@@ -233,6 +234,7 @@ pub(crate) fn wait(entry: deadlock::WaitForEntry) -> WaitFor {
         start_ts: TimeStamp(entry.txn),
         wait_for_ts: TimeStamp(entry.wait_for_txn),
         key: entry.key,
+        tag: entry.resource_group_tag,
     }
 }
 

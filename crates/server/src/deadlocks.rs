@@ -20,7 +20,7 @@ use runtime::Clock;
 use storage::Storage;
 use tonic::transport::Channel;
 use txn::{
-    KeyError, LockInfo, WaitFor,
+    KeyError, WaitFor,
     deadlock::{Circle, Deadlocks},
 };
 use types::{Code, TimeStamp};
@@ -59,10 +59,9 @@ impl DeadlockDetector {
         DeadlockDetector { inside: Arc::new(inside) }
     }
 
-    /// Ends when transaction `start_ts` must not wait for `locked`: a circle would be closed. Nobody knows of the wait any
+    /// Ends when `edge` would close a cycle in the wait-for graph. Nobody knows of the wait any
     /// more when this is dropped.
-    pub(crate) async fn detect(&self, start_ts: TimeStamp, locked: &LockInfo) -> KeyError {
-        let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key: locked.key.clone() };
+    pub(crate) async fn detect(&self, edge: WaitFor) -> KeyError {
         if self.leads() {
             let mut watch = self.watch();
             return match watch.wait(edge.clone()) {

@@ -23,10 +23,18 @@ const EDGES_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub struct Deadlocks {
     /// For each transaction that waits: for whom, over which keys of the user, and since when.
-    waits: BTreeMap<TimeStamp, BTreeMap<TimeStamp, BTreeMap<Bytes, u64>>>,
+    waits: BTreeMap<TimeStamp, BTreeMap<TimeStamp, BTreeMap<Bytes, Wait>>>,
     edges: usize,
     /// When old edges were last looked for.
     swept: u64,
+}
+
+/// The attributes of one edge.
+#[derive(Debug)]
+struct Wait {
+    /// When the wait began, in milliseconds.
+    since: u64,
+    tag: Bytes,
 }
 
 /// A circle that a new edge would have closed.
@@ -72,7 +80,8 @@ impl Deadlocks {
         if self.edges < EDGES_MAX {
             let keys = self.waits.entry(edge.start_ts).or_default();
             let keys = keys.entry(edge.wait_for_ts).or_default();
-            self.edges += usize::from(keys.insert(edge.key, now).is_none());
+            let wait = Wait { since: now, tag: edge.tag };
+            self.edges += usize::from(keys.insert(edge.key, wait).is_none());
         }
         None
     }
@@ -101,10 +110,11 @@ impl Deadlocks {
         let mut edges = Vec::with_capacity(self.edges);
         for (start_ts, waits) in &self.waits {
             for (wait_for_ts, keys) in waits {
-                edges.extend(keys.keys().map(|key| WaitFor {
+                edges.extend(keys.iter().map(|(key, wait)| WaitFor {
                     start_ts: *start_ts,
                     wait_for_ts: *wait_for_ts,
                     key: key.clone(),
+                    tag: wait.tag.clone(),
                 }));
             }
         }
@@ -117,19 +127,20 @@ impl Deadlocks {
         if from == to {
             return Some(Vec::new());
         }
-        // From whom each transaction was reached, and over which key.
-        let mut reached: BTreeMap<TimeStamp, (TimeStamp, Bytes)> = BTreeMap::new();
+        // The edge by which each transaction was reached.
+        let mut reached: BTreeMap<TimeStamp, WaitFor> = BTreeMap::new();
         let mut left = vec![from];
         let mut seen = BTreeSet::from([from]);
         while let Some(txn) = left.pop() {
             for (next, keys) in self.waits.get(&txn).into_iter().flatten() {
-                let Some((key, _)) = keys.iter().find(|(_, begun)| since <= **begun) else {
+                let Some((key, wait)) = keys.iter().find(|(_, wait)| since <= wait.since) else {
                     continue;
                 };
                 if !seen.insert(*next) {
                     continue;
                 }
-                reached.insert(*next, (txn, key.clone()));
+                let (key, tag) = (key.clone(), wait.tag.clone());
+                reached.insert(*next, WaitFor { start_ts: txn, wait_for_ts: *next, key, tag });
                 if *next == to {
                     return Some(walk_back(&reached, to));
                 }
@@ -143,7 +154,7 @@ impl Deadlocks {
         self.waits.retain(|_, waits| {
             waits.retain(|_, keys| {
                 let before = keys.len();
-                keys.retain(|_, since| oldest <= *since);
+                keys.retain(|_, wait| oldest <= wait.since);
                 self.edges -= before - keys.len();
                 !keys.is_empty()
             });
@@ -152,11 +163,11 @@ impl Deadlocks {
     }
 }
 
-fn walk_back(reached: &BTreeMap<TimeStamp, (TimeStamp, Bytes)>, mut to: TimeStamp) -> Vec<WaitFor> {
+fn walk_back(reached: &BTreeMap<TimeStamp, WaitFor>, mut to: TimeStamp) -> Vec<WaitFor> {
     let mut chain = Vec::new();
-    while let Some((from, key)) = reached.get(&to) {
-        chain.push(WaitFor { start_ts: *from, wait_for_ts: to, key: key.clone() });
-        to = *from;
+    while let Some(edge) = reached.get(&to) {
+        chain.push(edge.clone());
+        to = edge.start_ts;
     }
     chain.reverse();
     chain
@@ -174,7 +185,8 @@ mod tests {
 
     fn edge(start_ts: u64, wait_for_ts: u64, key: &'static str) -> WaitFor {
         let (start_ts, wait_for_ts) = (TimeStamp(start_ts), TimeStamp(wait_for_ts));
-        WaitFor { start_ts, wait_for_ts, key: Bytes::from_static(key.as_bytes()) }
+        let tag = Bytes::from(format!("tag of {start_ts}"));
+        WaitFor { start_ts, wait_for_ts, key: Bytes::from_static(key.as_bytes()), tag }
     }
 
     #[test]

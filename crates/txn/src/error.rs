@@ -112,6 +112,8 @@ pub struct WaitFor {
     pub wait_for_ts: TimeStamp,
     /// The user's key that it wants.
     pub key: Bytes,
+    /// The resource group tag of the waiting request. TiDB identifies the SQL statement by it.
+    pub tag: Bytes,
 }
 
 /// The state of a key is against a command or a read.

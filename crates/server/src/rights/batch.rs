@@ -3,24 +3,24 @@
 use proto::tikvpb::{BatchCommandsRequest, batch_commands_request::request::Cmd as Command};
 use tonic::Status;
 
-use super::{Role, Space, space::command_is_in, table::needed};
+use super::{Limits, Role, space::command_is_in, table::needed};
 use crate::entrance::Caller;
 
 /// What the client of one stream may do.
 pub(crate) struct StreamRights {
     caller: Caller,
-    /// The keys that it could touch when the stream began. If that changes, the client has to begin another stream.
-    space: Option<Space>,
+    /// The client's limits when the stream began. If they change, the client has to begin another stream.
+    limits: Option<Limits>,
 }
 
 impl StreamRights {
     pub(crate) fn new(caller: Caller) -> StreamRights {
-        StreamRights { space: caller.space(), caller }
+        StreamRights { limits: Limits::of(&caller), caller }
     }
 
-    /// The keys that the client may touch; `None`: all.
-    pub(crate) fn space(&self) -> Option<&Space> {
-        self.space.as_ref()
+    /// The client's limits. `None` means that it may write every key.
+    pub(crate) fn limits(&self) -> Option<&Limits> {
+        self.limits.as_ref()
     }
 
     /// Refuses a batch unless all of its commands are allowed.
@@ -28,10 +28,10 @@ impl StreamRights {
         let commands = || batch.requests.iter().filter_map(|request| request.cmd.as_ref());
         let role = commands().filter_map(needed_by_command).max();
         role.map_or(Ok(()), |role| self.caller.check(role))?;
-        if self.caller.space() != self.space {
+        if Limits::of(&self.caller) != self.limits {
             return Err(Status::unavailable("the rights of this certificate have changed"));
         }
-        match &self.space {
+        match self.limits().and_then(Limits::space) {
             Some(space) if !commands().all(|command| command_is_in(command, space)) => {
                 Err(self.caller.refuse_keys(space))
             }

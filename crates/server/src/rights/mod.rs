@@ -5,6 +5,8 @@
 //! lost, he has lost at once.
 
 mod batch;
+mod limits;
+mod redact;
 mod space;
 mod table;
 
@@ -16,7 +18,9 @@ use tls::Watched;
 use types::{ApiMode, Bytes, Code, typed};
 
 pub(crate) use batch::StreamRights;
-pub(crate) use space::{InSpace, Space};
+pub(crate) use limits::Limits;
+pub(crate) use redact::Redact;
+pub(crate) use space::{InSpace, Primary, Space};
 
 use crate::StartError;
 
@@ -81,7 +85,7 @@ impl TryFrom<String> for Right {
 #[derive(Debug)]
 pub(crate) struct Rights {
     names: Watched<BTreeMap<String, Right>>,
-    api: ApiMode,
+    api: std::sync::Mutex<ApiMode>,
 }
 
 impl Rights {
@@ -98,13 +102,28 @@ impl Rights {
         };
         let names = Watched::open(vec![file.to_owned()], load)
             .map_err(|why| StartError::new(Code::InvalidSetting, why))?;
-        Ok(Rights { names, api })
+        Ok(Rights { names, api: api.into() })
+    }
+
+    /// Sets the cluster's API mode, which a node without `storage.api` learns only after it has started.
+    pub(crate) fn set_api(&self, api: ApiMode) {
+        *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = api;
+    }
+
+    fn api(&self) -> ApiMode {
+        *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// The keys that a name may touch. `None`: all.
     pub(crate) fn space(&self, name: &str) -> Option<Space> {
         let prefix = self.names.current().get(name)?.prefix.clone();
-        (!prefix.is_empty()).then(|| Space::new(prefix, self.api))
+        (!prefix.is_empty()).then(|| Space::new(prefix, self.api()))
+    }
+
+    /// Whether `name` has `role` or a higher one.
+    pub(crate) fn has_role(&self, name: Option<&str>, role: Role) -> bool {
+        let names = self.names.current();
+        name.and_then(|name| names.get(name)).is_some_and(|right| role <= right.role)
     }
 
     /// Lets a name do what needs `role`.

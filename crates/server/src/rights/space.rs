@@ -8,10 +8,26 @@ use std::fmt;
 use proto::{
     coprocessor, internal, kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command,
 };
-use types::{ApiMode, Bytes, key};
+use types::{ApiMode, Bytes, KeyMode, key, limits::KEY_BYTES_MAX};
+
+/// Follows the first byte of a primary alias.
+const ALIAS_MARKER: &[u8] = b"primary-of:";
+
+/// What a caller with a prefix has named as a transaction's primary key.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Primary {
+    /// A key below the prefix.
+    Inside,
+    /// The alias for the primary of the lock on this key, which is below the prefix.
+    Of(Bytes),
+    /// An alias that had no room for the locked key.
+    Unnamed,
+    /// Any other key.
+    Outside,
+}
 
 /// The keys below a prefix.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Space {
     prefix: Bytes,
     /// Bytes of a key before what people call it: in API mode v2 a kind and a keyspace.
@@ -26,10 +42,59 @@ impl Space {
 
     /// Whether a key is one of them.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
-        key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
+        // In API v2 the SQL keys (`m…`, `t…`) belong to no keyspace, and so to no prefix.
+        let is_in_keyspace = self.skipped == 0 || matches!(key.first(), Some(b'r' | b'x'));
+        is_in_keyspace && key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
     }
 
-    fn has_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
+    /// The same for a key in the form that region bounds have. `mode` is the key mode of an API v1 cluster.
+    pub(crate) fn has_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
+        let has_encoded = || key::decode_exact(stored).is_some_and(|key| self.has(&key));
+        match mode {
+            _ if self.skipped != 0 => has_encoded(),
+            Some(KeyMode::Txn) => has_encoded(),
+            Some(KeyMode::Raw) => self.has(stored),
+            None => self.has(stored) || has_encoded(),
+        }
+    }
+
+    /// The name that the caller sees for the primary of the lock on `key`, if that primary is outside the prefix.
+    ///
+    /// The alias is itself outside the prefix. It therefore collides with none of the caller's keys, and a store of an older
+    /// version rejects it instead of taking it for a missing primary.
+    pub(super) fn primary_alias(&self, key: &[u8]) -> Bytes {
+        let (keyspace, name) = key.split_at(self.skipped.min(key.len()));
+        let fits = key.len() + 1 + ALIAS_MARKER.len() <= KEY_BYTES_MAX;
+        [keyspace, &[self.alias_byte()], ALIAS_MARKER, if fits { name } else { &[] }]
+            .concat()
+            .into()
+    }
+
+    /// Classifies the primary key in a request.
+    pub(crate) fn primary(&self, named: &[u8]) -> Primary {
+        if self.has(named) {
+            return Primary::Inside;
+        }
+        let Some((keyspace, rest)) = named.split_at_checked(self.skipped) else {
+            return Primary::Outside;
+        };
+        let name = rest.strip_prefix(&[self.alias_byte()]);
+        match name.and_then(|name| name.strip_prefix(ALIAS_MARKER)) {
+            Some([]) => Primary::Unnamed,
+            Some(name) => match [keyspace, name].concat() {
+                key if self.has(&key) => Primary::Of(key.into()),
+                _ => Primary::Outside,
+            },
+            None => Primary::Outside,
+        }
+    }
+
+    fn alias_byte(&self) -> u8 {
+        if self.prefix.starts_with(&[0xff]) { 0xfe } else { 0xff }
+    }
+
+    /// Whether all of `keys` are below the prefix.
+    pub(crate) fn has_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         keys.into_iter().all(|key| self.has(key))
     }
 
@@ -98,11 +163,12 @@ requests! {
         space.has_all(keys.chain(&r.secondaries)) && space.has(&r.primary_lock)
     };
     kvrpcpb::CommitRequest: |r, space| space.has_all(&r.keys);
-    kvrpcpb::CleanupRequest: |r, space| space.has(&r.key);
+    kvrpcpb::CleanupRequest: |r, space| space.primary(&r.key) != Primary::Outside;
     kvrpcpb::BatchRollbackRequest: |r, space| space.has_all(&r.keys);
     kvrpcpb::ScanLockRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
     kvrpcpb::ResolveLockRequest: |r, space| space.has_all(&r.keys);
-    kvrpcpb::CheckTxnStatusRequest: |r, space| space.has(&r.primary_key);
+    // The store checks that the transaction has a lock below the prefix (`service/txn_guard.rs`).
+    kvrpcpb::CheckTxnStatusRequest: |_r, _space| true;
     kvrpcpb::TxnHeartBeatRequest: |r, space| space.has(&r.primary_lock);
     kvrpcpb::CheckSecondaryLocksRequest: |r, space| space.has_all(&r.keys);
     kvrpcpb::PessimisticLockRequest: |r, space| {
@@ -206,6 +272,42 @@ mod tests {
         assert!(space.has(b"x\0\0\x01a/b") && !space.has(b"a/b") && !space.has(b"x\0\0"));
         assert!(space.has_range(b"x\0\0\x01a/", b"x\0\0\x01a0"));
         assert!(!space.has_range(b"x\0\0\x01a/", b"x\0\0\x02a0"), "all of keyspace 1 behind a/");
+    }
+
+    #[test]
+    fn sql_keys_are_below_no_prefix() {
+        let space = space("a/", ApiMode::V2);
+        assert!(!space.has(b"t\x80\0\0a/b") && !space.has(b"mDB:a/b"));
+        assert!(!space.has_range(b"mDB:a/", b"mDB:a0"));
+    }
+
+    #[test]
+    fn a_primary_alias_is_outside_the_prefix_and_names_the_locked_key() {
+        for (space, key) in [
+            (space("a/", ApiMode::V1), &b"a/1"[..]),
+            (space("a/", ApiMode::V2), b"x\0\0\x07a/1"),
+            (Space::new(Bytes::from_static(&[0xff]), ApiMode::V1), b"\xff1"),
+        ] {
+            let alias = space.primary_alias(key);
+            assert!(!space.has(&alias) && alias.starts_with(&key[..space.skipped]));
+            assert_eq!(space.primary(&alias), Primary::Of(key.to_vec().into()));
+            assert_eq!(space.primary(key), Primary::Inside);
+            let longest = [key, &vec![b'k'; KEY_BYTES_MAX - key.len()]].concat();
+            assert_eq!(space.primary(&space.primary_alias(&longest)), Primary::Unnamed);
+            let foreign = [&key[..space.skipped], b"b/1"].concat();
+            assert_eq!(space.primary(&space.primary_alias(&foreign)), Primary::Outside);
+            assert_eq!(space.primary(b""), Primary::Outside);
+        }
+    }
+
+    #[test]
+    fn a_region_bound_is_judged_in_the_form_that_the_cluster_stores() {
+        let space = space("customers/", ApiMode::V1);
+        let (plain, encoded) = (b"customers/1", key::encode(b"customers/1"));
+        let has = |mode| (space.has_stored(plain, mode), space.has_stored(&encoded, mode));
+        assert_eq!(has(Some(KeyMode::Raw)), (true, false));
+        assert_eq!(has(Some(KeyMode::Txn)), (false, true));
+        assert_eq!(has(None), (true, true));
     }
 
     #[test]

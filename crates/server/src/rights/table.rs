@@ -1,8 +1,8 @@
 //! The role that each method of gRPC and HTTP needs. The only table: requests are checked with it, the test of rights goes through
 //! it, and the table in the manual is made of it.
 //!
-//! Who meets a lock of a transaction that is over has to remove it to read on: so readers may resolve locks. A method that is not
-//! here is for nodes alone, one of HTTP for admins.
+//! Who meets a lock of a transaction that is over has to remove it to read on: so readers may resolve locks. The store verifies
+//! their claims (`service/txn_guard.rs`). A method that is not here is for nodes alone, one of HTTP for admins.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -16,14 +16,14 @@ const METHODS: &[(&str, Role, &str)] = &[
     (
         "tikvpb.Tikv",
         Read,
-        "KvGet KvBatchGet KvScan KvScanLock KvCheckTxnStatus KvCheckSecondaryLocks KvResolveLock RawGet RawBatchGet RawScan \
-         RawBatchScan RawGetKeyTTL RawChecksum Coprocessor RawCoprocessor BatchCommands GetStoreSafeTS \
+        "KvGet KvBatchGet KvScan KvScanLock KvCheckTxnStatus KvCheckSecondaryLocks KvCleanup KvResolveLock RawGet RawBatchGet \
+         RawScan RawBatchScan RawGetKeyTTL RawChecksum Coprocessor RawCoprocessor BatchCommands GetStoreSafeTS \
          GetHealthFeedback MvccGetByKey MvccGetByStartTs",
     ),
     (
         "tikvpb.Tikv",
         Write,
-        "KvPrewrite KvCommit KvBatchRollback KvCleanup KvPessimisticLock KVPessimisticRollback KvTxnHeartBeat KvDeleteRange \
+        "KvPrewrite KvCommit KvBatchRollback KvPessimisticLock KVPessimisticRollback KvTxnHeartBeat KvDeleteRange \
          RawPut RawBatchPut RawDelete RawBatchDelete RawDeleteRange RawCompareAndSwap SplitRegion",
     ),
     ("tikvpb.Tikv", Admin, "KvGC UnsafeDestroyRange PhysicalScanLock"),
@@ -62,7 +62,7 @@ const METHODS: &[(&str, Role, &str)] = &[
     ("grpc.health.v1.Health", Read, "Check Watch"),
     ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels"),
     ("tinykv.internal.Placement", Admin, "RaiseFeatureLevel"),
-    ("tinykv.internal.Placement", Peer, "LatchKeyMode ReportSeen Join Stay"),
+    ("tinykv.internal.Placement", Peer, "ChooseApiMode LatchKeyMode ReportSeen Join Stay"),
     ("tinykv.internal.Presence", Read, "WhoIsThere"),
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),

@@ -320,7 +320,8 @@ impl BatchCommands {
                 let (request, room) = ($request, room.clone());
                 Started::Pending(Box::pin(async move {
                     let answer = pin!(kv.$method(request));
-                    let reply = Reply::$variant(kv.times().timed(Method::$timed, answer).await);
+                    let answer = kv.times().timed(Method::$timed, answer).await;
+                    let reply = Reply::$variant(kv.redacted(answer));
                     drop(room);
                     (id, reply)
                 }))

@@ -4,6 +4,7 @@
 //! Errors are part of the answers. On the paths of put and get.
 
 use std::{
+    ops::Deref,
     pin::{Pin, pin},
     sync::Arc,
     time::Duration,
@@ -23,7 +24,7 @@ use storage::{Error, KvPair, RawBatchScan, RawScan, Storage, View};
 use txn::{Lock, LocksPage};
 use types::{Bytes, Code, KeyRange, Region, RegionError, RequestContext};
 
-use super::{feedback::Feedback, rpc_times::RpcTimes};
+use super::{feedback::Feedback, rpc_times::RpcTimes, txn_guard::GuardState, txn_peers::Channels};
 use crate::{
     convert::{context, key_range, pair_to_proto},
     deadlocks::DeadlockDetector,
@@ -31,7 +32,7 @@ use crate::{
     memory_quota::Held,
     placement::Placement,
     reads::{Allowed, Reads, turn_for},
-    rights::Space,
+    rights::{Limits, Redact},
     unreported::Unreported,
     version_gc::learn_key_mode,
 };
@@ -49,8 +50,24 @@ pub(crate) struct KvService {
     reads: Reads,
     feedback: Feedback,
     detector: Option<DeadlockDetector>,
-    /// What the caller may touch, if not all keys.
-    space: Option<Space>,
+    channels: Arc<Channels>,
+    guard: Arc<GuardState>,
+    /// The caller's limits, unless it may write every key.
+    limits: Option<Limits>,
+}
+
+/// A [`KvService`] for one unary call. Only a caller with limits needs a copy.
+pub(super) struct CallerService<'a> {
+    shared: &'a KvService,
+    limited: Option<Box<KvService>>,
+}
+
+impl Deref for CallerService<'_> {
+    type Target = KvService;
+
+    fn deref(&self) -> &KvService {
+        self.limited.as_deref().unwrap_or(self.shared)
+    }
 }
 
 impl KvService {
@@ -73,7 +90,9 @@ impl KvService {
             reads,
             feedback,
             detector: None,
-            space: None,
+            channels: Arc::default(),
+            guard: Arc::default(),
+            limits: None,
         }
     }
 
@@ -82,15 +101,40 @@ impl KvService {
         KvService { detector: Some(detector), ..self }
     }
 
-    /// The same for a caller who may touch only some keys. That requests name no others is checked before they come here; this is
-    /// for those that name none.
-    pub(super) fn within(self, space: Space) -> KvService {
-        KvService { space: Some(space), ..self }
+    /// The service for a caller with `limits`. The gRPC layer checks the keys that a request names before it calls the service.
+    pub(super) fn within(&self, limits: Limits) -> KvService {
+        KvService { limits: Some(limits), ..self.clone() }
+    }
+
+    /// The service for the caller that sent `request`.
+    pub(super) fn for_caller<Q>(&self, request: &tonic::Request<Q>) -> CallerService<'_> {
+        let limited = Limits::of_request(request).map(|limits| Box::new(self.within(limits)));
+        CallerService { shared: self, limited }
+    }
+
+    pub(super) fn limits(&self) -> Option<&Limits> {
+        self.limits.as_ref()
+    }
+
+    /// Removes the keys outside the caller's prefix from `response`.
+    pub(super) fn redacted<A: Redact>(&self, mut response: A) -> A {
+        if let Some(limits) = &self.limits {
+            limits.redact(&mut response);
+        }
+        response
+    }
+
+    pub(super) fn channels(&self) -> &Channels {
+        &self.channels
+    }
+
+    pub(super) fn guard(&self) -> &GuardState {
+        &self.guard
     }
 
     /// Whether the caller may touch a key that he has not named.
     pub(super) fn may_touch(&self, key: &[u8]) -> bool {
-        self.space.as_ref().is_none_or(|space| space.has(key))
+        self.limits().and_then(Limits::space).is_none_or(|space| space.has(key))
     }
 
     pub(super) fn detector(&self) -> Option<&DeadlockDetector> {

@@ -3,12 +3,19 @@
 use std::time::Duration;
 
 use storage::{Pending, Waiting};
-use txn::{KeyError, LockInfo};
-use types::TimeStamp;
+use txn::{KeyError, LockInfo, WaitFor};
+use types::{Bytes, TimeStamp};
 
-use super::kv::KvService;
+use super::{kv::KvService, txn_status::Status};
 
-impl Waiting for KvService {
+/// One pessimistic lock request that may have to wait.
+pub(super) struct LockWaiter<'a> {
+    pub(super) kv: &'a KvService,
+    /// The request's resource group tag, which a deadlock error reports in its wait chain.
+    pub(super) tag: Bytes,
+}
+
+impl Waiting for LockWaiter<'_> {
     fn sleep(&self, duration: Duration) -> Pending<'_, ()> {
         Box::pin(tokio::time::sleep(duration))
     }
@@ -21,9 +28,35 @@ impl Waiting for KvService {
     }
 
     fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError> {
-        match self.detector() {
-            Some(detector) => Box::pin(detector.detect(start_ts, locked)),
+        let (key, tag) = (locked.key.clone(), self.tag.clone());
+        let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key, tag };
+        match self.kv.detector() {
+            Some(detector) => Box::pin(detector.detect(edge)),
             None => Box::pin(std::future::pending()),
         }
+    }
+
+    fn expiry<'a>(&'a self, locked: &'a LockInfo, now: TimeStamp) -> Pending<'a, ()> {
+        // A lock expires one millisecond after its last one.
+        let end = |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
+        Box::pin(async move {
+            let (mut now_ms, mut end_ms) = (now.physical_ms(), end(locked.ttl));
+            loop {
+                if now_ms < end_ms {
+                    tokio::time::sleep(Duration::from_millis(end_ms - now_ms)).await;
+                    now_ms = end_ms;
+                }
+                // Heartbeats extend only the primary lock. Waiters of a live transaction must keep waiting, or they would
+                // retry in a tight loop and their deadlocks would go undetected.
+                match self.kv.peek_status(&locked.primary, locked.start_ts).await {
+                    Ok(Status::Live { lock, .. }) if now_ms < end(lock.lock_ttl) => {
+                        end_ms = end(lock.lock_ttl);
+                    }
+                    Ok(_) => return,
+                    // The request's timeout ends the wait.
+                    Err(_) => return std::future::pending().await,
+                }
+            }
+        })
     }
 }

@@ -30,4 +30,7 @@ pub(crate) mod tikv;
 pub(crate) mod tinykv;
 pub(crate) mod txn;
 pub(crate) mod txn_export;
+mod txn_guard;
+mod txn_peers;
+mod txn_status;
 pub(crate) mod urls;

@@ -17,7 +17,7 @@ use crate::{
     entrance::{Caller, space_of},
     errors::Answer,
     listen::{self, Phase},
-    rights::{InSpace, StreamRights},
+    rights::StreamRights,
 };
 
 /// The service of a store, as every TiKV client calls it.
@@ -33,17 +33,6 @@ impl TikvService {
     }
 }
 
-/// The service for a caller who may touch only some keys. `None`: he may touch all.
-///
-/// # Errors
-/// The request is about others.
-fn limited<Q: InSpace>(
-    kv: &KvService,
-    request: &Request<Q>,
-) -> Result<Option<Box<KvService>>, Status> {
-    Ok(space_of(request)?.map(|space| Box::new(kv.clone().within(space))))
-}
-
 macro_rules! unary {
     (
         served { $($method:ident: $variant:ident($request:ident) => $response:ident,)* }
@@ -54,10 +43,10 @@ macro_rules! unary {
                     &self,
                     request: Request<kvrpcpb::$request>,
                 ) -> Result<Response<kvrpcpb::$response>, Status> {
-                    let limited = limited(&self.kv, &request)?;
-                    let kv = limited.as_deref().unwrap_or(&self.kv);
+                    space_of(&request)?;
+                    let kv = self.kv.for_caller(&request);
                     let answer = kv.$method(request.into_inner());
-                    kv.times().timed(Method::$variant, pin!(answer)).await.into_unary()
+                    kv.redacted(kv.times().timed(Method::$variant, pin!(answer)).await).into_unary()
                 }
             )*
 
@@ -65,9 +54,10 @@ macro_rules! unary {
                 &self,
                 request: Request<coprocessor::Request>,
             ) -> Result<Response<coprocessor::Response>, Status> {
-                limited(&self.kv, &request)?;
-                let answer = self.kv.coprocessor(request.into_inner());
-                self.kv.times().timed(Method::Coprocessor, pin!(answer)).await.into_unary()
+                space_of(&request)?;
+                let kv = self.kv.for_caller(&request);
+                let answer = kv.coprocessor(request.into_inner());
+                kv.redacted(kv.times().timed(Method::Coprocessor, pin!(answer)).await).into_unary()
             }
 
             async fn get_store_safe_ts(
@@ -96,8 +86,8 @@ macro_rules! unary {
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
                 let caller = request.extensions().get::<Caller>().filter(|caller| caller.has_limits());
                 let rights = caller.cloned().map(StreamRights::new);
-                let kv = match rights.as_ref().and_then(StreamRights::space) {
-                    Some(space) => self.kv.clone().within(space.clone()),
+                let kv = match rights.as_ref().and_then(StreamRights::limits) {
+                    Some(limits) => self.kv.within(limits.clone()),
                     None => self.kv.clone(),
                 };
                 let rooms = request.extensions().get::<Rooms>().cloned().unwrap_or_default();

@@ -78,7 +78,8 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::GetRequest>,
     ) -> Result<Response<kvrpcpb::GetResponse>, Status> {
-        let answer = self.kv.kv_get(request.into_inner());
+        let kv = self.kv.for_caller(&request);
+        let answer = kv.kv_get(request.into_inner());
         self.kv.times().timed(Method::KvGet, pin!(answer)).await.into_unary()
     }
 
@@ -86,7 +87,8 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::ScanRequest>,
     ) -> Result<Response<kvrpcpb::ScanResponse>, Status> {
-        let answer = self.kv.kv_scan(request.into_inner());
+        let kv = self.kv.for_caller(&request);
+        let answer = kv.kv_scan(request.into_inner());
         self.kv.times().timed(Method::KvScan, pin!(answer)).await.into_unary()
     }
 
@@ -114,8 +116,9 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpc::CheckTxnStatusRequest>,
     ) -> Result<Response<kvrpc::CheckTxnStatusResponse>, Status> {
+        let kv = self.kv.for_caller(&request);
         let request = request.into_inner();
-        let answer = self.kv.check_txn_status(
+        let answer = kv.check_txn_status(
             kvrpcpb::CheckTxnStatusRequest {
                 context: request.context,
                 primary_key: request.primary_key,
@@ -155,7 +158,8 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::ResolveLockRequest>,
     ) -> Result<Response<kvrpcpb::ResolveLockResponse>, Status> {
-        let answer = self.kv.kv_resolve_lock(request.into_inner());
+        let kv = self.kv.for_caller(&request);
+        let answer = kv.kv_resolve_lock(request.into_inner());
         self.kv.times().timed(Method::KvResolveLock, pin!(answer)).await.into_unary()
     }
 
@@ -163,7 +167,8 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<coprocessor::Request>,
     ) -> Result<Response<coprocessor::Response>, Status> {
-        let answer = self.kv.coprocessor(request.into_inner());
+        let kv = self.kv.for_caller(&request);
+        let answer = kv.coprocessor(request.into_inner());
         self.kv.times().timed(Method::Coprocessor, pin!(answer)).await.into_unary()
     }
 }

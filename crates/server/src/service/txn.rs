@@ -3,6 +3,8 @@
 //! What a command decides is in `txn::commands`, how it comes about in `storage`'s executor. Here requests are turned
 //! into commands and results into answers. A key error about a whole request is an answer's `error`, and, where an
 //! answer has pairs, a pair as well: client-rust looks only there.
+//!
+//! Requests of callers that may only read, or are limited to a prefix, pass through `txn_guard.rs` first.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
@@ -32,6 +34,8 @@ use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, limits};
 use super::{
     found_locks,
     kv::{KvService, STEPS_OF_GET, held_by},
+    lock_waits::LockWaiter,
+    txn_peers::Failure,
 };
 use crate::{
     convert::{self, context},
@@ -51,7 +55,7 @@ pub(crate) enum OnMissing {
 }
 
 /// Locks that are ended at once when a request names no keys.
-const ENDED_AT_ONCE: usize = 256;
+pub(super) const ENDED_AT_ONCE: usize = 256;
 /// Locks that are listed from one snapshot, between which others get their turn.
 const LOCKS_LISTED_AT_ONCE: usize = 4096;
 /// Reads of more steps begin in the read pool.
@@ -59,6 +63,9 @@ const STEPS_INLINE: usize = limits::READ_STEPS_INLINE as usize;
 
 impl KvService {
     pub(crate) async fn kv_get(&self, mut request: GetRequest) -> GetResponse {
+        if let Err(error) = self.check_issued(TimeStamp(request.version)).await {
+            return GetResponse::refused_by(error);
+        }
         if request.need_commit_ts {
             mind_committed_locks(&mut request.context);
         }
@@ -180,6 +187,9 @@ impl KvService {
         + Sync
         + 'static,
     ) -> Result<(Result<T, KeyError>, Held), storage::Error> {
+        if let Err(error) = self.check_issued(TimeStamp(version)).await {
+            return Ok((Err(error), self.reads().memory().begin()));
+        }
         let route = convert::context(context.as_ref());
         let steps = match wanted {
             Wanted::Keys(keys) => STEPS_OF_GET * keys.len(),
@@ -229,6 +239,12 @@ impl KvService {
             Ok(command) => command,
             Err(reason) => return PrewriteResponse::refused_by(KeyError::InvalidRequest(reason)),
         };
+        if let Some(limits) = self.limits()
+            && let Err(failure) =
+                Box::pin(self.admit_locks(limits, &context, command.start_ts, command.keys())).await
+        {
+            return failure.into_response();
+        }
         self.run(&context, command, |answer, response: &mut PrewriteResponse| {
             response.errors = answer.errors.into_iter().map(key_error).collect();
             response.min_commit_ts = answer.min_commit_ts.0;
@@ -253,6 +269,13 @@ impl KvService {
             commit_ts: TimeStamp(request.commit_version),
             missing_is_success: on_missing == OnMissing::Succeed,
         };
+        if let Some(limits) = self.limits() {
+            let (keys, start_ts, commit_ts) = (&command.keys, command.start_ts, command.commit_ts);
+            let admitted = self.admit_ending(limits, &context, keys, start_ts, commit_ts);
+            if let Err(failure) = Box::pin(admitted).await {
+                return failure.into_response();
+            }
+        }
         self.run(&context, command, |commit_ts, response: &mut CommitResponse| {
             response.commit_version = commit_ts.0;
         })
@@ -265,10 +288,24 @@ impl KvService {
     ) -> BatchRollbackResponse {
         let context = context(request.context.as_ref());
         let start_ts = TimeStamp(request.start_version);
+        if let Some(limits) = self.limits() {
+            let admitted =
+                self.admit_ending(limits, &context, &request.keys, start_ts, TimeStamp::ZERO);
+            if let Err(failure) = Box::pin(admitted).await {
+                return failure.into_response();
+            }
+        }
         self.run(&context, BatchRollback { keys: request.keys, start_ts }, |(), _| {}).await
     }
 
     pub(crate) async fn kv_cleanup(&self, request: CleanupRequest) -> CleanupResponse {
+        if let Some(limits) = self.limits() {
+            match Box::pin(self.guard_cleanup(limits, &request)).await {
+                Ok(Some(response)) => return response,
+                Ok(None) => {}
+                Err(failure) => return failure.into_response(),
+            }
+        }
         let context = context(request.context.as_ref());
         let command = Cleanup {
             key: request.key,
@@ -289,6 +326,22 @@ impl KvService {
     }
 
     pub(super) async fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+        ttl_rule: TtlRule,
+    ) -> CheckTxnStatusResponse {
+        if let Some(limits) = self.limits() {
+            match Box::pin(self.guard_status(limits, &request)).await {
+                Ok(Some(response)) => return response,
+                Ok(None) => {}
+                Err(failure) => return failure.into_response(),
+            }
+        }
+        self.check_txn_status_as_sent(request, ttl_rule).await
+    }
+
+    /// Executes the request without verifying the caller's claims.
+    pub(super) async fn check_txn_status_as_sent(
         &self,
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
@@ -324,6 +377,13 @@ impl KvService {
             start_ts: TimeStamp(request.start_version),
             advise_ttl: request.advise_lock_ttl,
         };
+        if let Some(limits) = self.limits()
+            && let Err(failure) =
+                Box::pin(self.require_own(limits, &context, command.start_ts, &command.keys()))
+                    .await
+        {
+            return failure.into_response();
+        }
         self.run(&context, command, |ttl, response: &mut TxnHeartBeatResponse| {
             response.lock_ttl = ttl;
         })
@@ -331,6 +391,21 @@ impl KvService {
     }
 
     pub(crate) async fn kv_check_secondary_locks(
+        &self,
+        request: CheckSecondaryLocksRequest,
+    ) -> CheckSecondaryLocksResponse {
+        if let Some(limits) = self.limits() {
+            match Box::pin(self.guard_secondaries(limits, &request)).await {
+                Ok(Some(response)) => return response,
+                Ok(None) => {}
+                Err(failure) => return failure.into_response(),
+            }
+        }
+        self.check_secondary_locks_as_sent(request).await
+    }
+
+    /// Executes the request without verifying the caller's claims.
+    pub(super) async fn check_secondary_locks_as_sent(
         &self,
         request: CheckSecondaryLocksRequest,
     ) -> CheckSecondaryLocksResponse {
@@ -376,7 +451,18 @@ impl KvService {
             check_existence: request.check_existence,
             lock_only_if_exists: request.lock_only_if_exists,
         };
-        let answer = self.known(pin!(self.storage().txn_lock(&context, command, self))).await;
+        if let Some(limits) = self.limits() {
+            if let Err(error) = self.check_issued(command.for_update_ts).await {
+                return PessimisticLockResponse::refused_by(error);
+            }
+            let admitted = self.admit_locks(limits, &context, command.start_ts, command.keys());
+            if let Err(failure) = Box::pin(admitted).await {
+                return failure.into_response();
+            }
+        }
+        let tag = request.context.map(|context| context.resource_group_tag).unwrap_or_default();
+        let waiter = LockWaiter { kv: self, tag };
+        let answer = self.known(pin!(self.storage().txn_lock(&context, command, &waiter))).await;
         let mut response = answered(answer, |answer, response: &mut PessimisticLockResponse| {
             if is_forced {
                 response.results = answer.results.into_iter().map(forced).collect();
@@ -410,6 +496,10 @@ impl KvService {
             start_ts: TimeStamp(request.start_version),
             for_update_ts: TimeStamp(request.for_update_ts),
         };
+        if let Some(limits) = self.limits() {
+            let done = Box::pin(self.guarded_unlock(limits, &context, command)).await;
+            return done.map_or_else(Failure::into_response, |()| Default::default());
+        }
         if !command.keys.is_empty() {
             return self.run(&context, command, |(), _| {}).await;
         }
@@ -428,6 +518,11 @@ impl KvService {
                 request.txn_infos.iter().map(of).collect()
             }
         };
+        if let Some(limits) = self.limits() {
+            let command = ResolveLocks { keys: request.keys, txns };
+            let done = Box::pin(self.guarded_resolve(limits, &context, command)).await;
+            return done.map_or_else(Failure::into_response, |()| Default::default());
+        }
         if !request.keys.is_empty() {
             let command = ResolveLocks { keys: request.keys, txns };
             return self.run(&context, command, |_, _| {}).await;
@@ -453,8 +548,7 @@ impl KvService {
                 Ok(found) => found,
                 Err(error) => return A::failed(&error),
             };
-            let keys = locks.into_iter().map(|(key, _)| key);
-            let keys: Vec<_> = keys.filter(|key| self.may_touch(key)).collect();
+            let keys: Vec<_> = locks.into_iter().map(|(key, _)| key).collect();
             if !keys.is_empty() {
                 match self.known(pin!(self.storage().txn_write(context, command(keys)))).await {
                     Ok(Ok(_)) => {}
@@ -474,6 +568,9 @@ impl KvService {
         let context = context(request.context.as_ref());
         let version = TimeStamp(request.max_version);
         let range = KeyRange { start: request.start_key, end: request.end_key };
+        if let Err(error) = self.check_issued(version).await {
+            return ScanLockResponse::refused_by(error);
+        }
         match self.storage().txn_raise(&range, version).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return ScanLockResponse::refused_by(error),
@@ -492,12 +589,18 @@ impl KvService {
     }
 
     /// Carries out a command and fills its answer into a response.
-    async fn run<C: Command, A: KeyAnswer>(
+    pub(super) async fn run<C: Command, A: KeyAnswer>(
         &self,
         context: &RequestContext,
         command: C,
         fill: impl FnOnce(C::Answer, &mut A),
     ) -> A {
+        if self.limits().is_some()
+            && let Some(ts) = command.raises_max_ts()
+            && let Err(error) = self.check_issued(ts).await
+        {
+            return A::refused_by(error);
+        }
         answered(self.known(pin!(self.storage().txn_write(context, command))).await, fill)
     }
 }

@@ -25,6 +25,7 @@ impl TxnExport for TxnExportService {
         request: Request<WrittenRequest>,
     ) -> Result<Response<WrittenResponse>, Status> {
         space_of(&request)?;
+        let kv = self.0.for_caller(&request);
         let WrittenRequest { context, start_key, end_key, since, until } = request.into_inner();
         let range = KeyRange { start: start_key, end: end_key };
         let (wanted, asked) = (Wanted::Range(&range), range.clone());
@@ -34,7 +35,7 @@ impl TxnExport for TxnExportService {
                 txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS)
             };
         // As for a read: nobody commits at or below `until` from now on who is not seen here.
-        let found = self.0.read_as_of(context, until, wanted, read);
+        let found = kv.read_as_of(context, until, wanted, read);
         WrittenResponse::into_unary(match self.0.known(pin!(found)).await {
             Ok((Ok(found), _)) => WrittenResponse {
                 keys: found.keys,

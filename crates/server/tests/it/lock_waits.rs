@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{cluster, context, dial, tikv};
+use crate::common::{cluster, context, dial, header, pd, tikv};
 use proto::{
     deadlock::{
         DeadlockRequest, DeadlockRequestType, WaitForEntriesRequest, WaitForEntry,
@@ -13,6 +13,7 @@ use proto::{
         PessimisticLockRequest, PessimisticLockResponse, PessimisticLockWakeUpMode,
         PessimisticRollbackRequest, PrewriteRequest, prewrite_request::PessimisticAction,
     },
+    pdpb,
     tikvpb::tikv_client::TikvClient,
 };
 use tonic::transport::Channel;
@@ -176,6 +177,46 @@ async fn nobody_waits_longer_than_he_wants() {
         assert_eq!(0 < locked.duration_to_last_update_ms, wait_timeout == 5);
     }
     until_waiting(&server, 0).await;
+}
+
+#[tokio::test]
+async fn a_wait_ends_with_the_ttl_of_the_primary_lock() {
+    let server = cluster(ApiMode::V1).await;
+    let client = client(&server).await;
+    let request = pdpb::GetMinTsRequest { header: header(&server) };
+    let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
+    let at = |seconds_ago: u64| (now.physical as u64 - 1000 * seconds_ago) << 18;
+    // A request that timed out reports for how long it waited. One that ended with the TTL does not.
+    let waited_ms = async |start_ts, key, wait_timeout| {
+        let request =
+            PessimisticLockRequest { wait_timeout, ..client.request(start_ts, start_ts, key) };
+        client.send(request).await.errors.remove(0).locked.unwrap().duration_to_last_update_ms
+    };
+    let heart_beat = async |advise_lock_ttl| {
+        let request = kvrpcpb::TxnHeartBeatRequest {
+            context: Some(client.context.clone()),
+            primary_lock: "a".into(),
+            start_version: at(60),
+            advise_lock_ttl,
+            ..Default::default()
+        };
+        assert_eq!(
+            client.client.clone().kv_txn_heart_beat(request).await.unwrap().into_inner().error,
+            None
+        );
+    };
+    client.lock(at(60), "a").await;
+    client.lock(at(60), "b").await;
+    // The last waiter fetched its timestamp before the locks expired.
+    for (waiter, key) in [(at(0), "a"), (at(0), "b"), (at(59), "b")] {
+        assert_eq!(waited_ms(waiter, key, 0).await, 0);
+    }
+    // The locks expire during the wait, or have just expired.
+    heart_beat(60_200).await;
+    assert_eq!(waited_ms(at(0), "b", 0).await, 0);
+    // The secondary's own TTL is over, but its transaction is alive.
+    heart_beat(3_600_000).await;
+    assert_ne!(waited_ms(at(0), "b", 50).await, 0);
 }
 
 #[tokio::test]

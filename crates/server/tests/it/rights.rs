@@ -1,4 +1,10 @@
 //! Who may do what in a cluster that gives roles to the names in certificates.
+//!
+//! This file checks which requests each role may send. The submodules check what those requests can change.
+
+mod cluster_state;
+mod rig;
+mod transactions;
 
 use std::path::Path;
 
@@ -323,7 +329,7 @@ async fn a_command_that_names_no_keys_touches_only_those_that_its_sender_may() {
 
     let resolve =
         ResolveLockRequest { context: context.clone(), start_version: 10, ..Default::default() };
-    orders.kv_resolve_lock(resolve).await.unwrap();
+    assert_eq!(orders.kv_resolve_lock(resolve).await.unwrap().into_inner().error, None);
     let scan = ScanLockRequest { context, max_version: 20, limit: 10, ..Default::default() };
     let left = all.kv_scan_lock(scan).await.unwrap().into_inner().locks;
     assert_eq!(left.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [keys[1]]);

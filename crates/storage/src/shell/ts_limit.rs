@@ -71,11 +71,16 @@ impl TsLimit {
     /// since it was heard.
     fn estimate(&self, clock: &dyn Clock) -> TimeStamp {
         let by_clock = TimeStamp::compose(clock.wall_ms(), 0);
+        by_clock.max(self.extrapolated(clock))
+    }
+
+    /// The scheduler's last known timestamp plus the time since then, or zero if none is known.
+    fn extrapolated(&self, clock: &dyn Clock) -> TimeStamp {
         let heard_at = self.heard_at.load(Ordering::Relaxed);
         let passed = millis(clock.monotonic()).saturating_sub(heard_at);
         match self.given() {
-            TimeStamp::ZERO => by_clock,
-            given => by_clock.max(TimeStamp::compose(given.physical_ms() + passed, 0)),
+            TimeStamp::ZERO => TimeStamp::ZERO,
+            given => TimeStamp::compose(given.physical_ms() + passed, 0),
         }
     }
 
@@ -110,6 +115,18 @@ impl Storage {
             }
         }
         Ok(limit.learn(now, &*self.inner().replicated().clock))
+    }
+
+    /// The current time for a client that fetched `fetched` for its request. A client keeps that timestamp when it retries, so
+    /// the store's own estimate is usually more accurate. A timestamp far from the estimate means that the client numbers its
+    /// transactions itself, and then only the client's clock applies.
+    pub(super) fn client_time(&self, fetched: TimeStamp) -> TimeStamp {
+        const RETRIES_MAX: Duration = Duration::from_secs(24 * 3600);
+        let now = self.inner().executor().ts_limit.extrapolated(&*self.inner().replicated().clock);
+        match now.physical_ms().saturating_sub(fetched.physical_ms()) <= millis(RETRIES_MAX) {
+            true => now.max(fetched),
+            false => fetched,
+        }
     }
 
     /// Whether `ts` may have been given out. The largest one, "the newest", always passes: it raises nothing.

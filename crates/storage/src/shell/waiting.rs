@@ -3,6 +3,8 @@
 //! Who waits is woken when the lock goes, the oldest transaction first, and asks again: it gets the lock, or learns that
 //! there is something newer. Its client comes back in a moment and takes the lock then; so the next in the queue is woken
 //! only if nobody has taken the key a little later. All at once would only find it locked again.
+//!
+//! A wait also ends when the lock's TTL does, because only the waiting client can then remove the lock.
 
 use std::{
     future::{Future, poll_fn},
@@ -26,6 +28,10 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a key is left to the client of who was woken first (TiKV: `pessimistic-txn.wake-up-delay-duration`).
 const WAKE_NEXT_AFTER: Duration = Duration::from_millis(20);
 
+/// The pause before a lock is reported that expired after the request's timestamp. client-go's clock lags by up to two seconds, and
+/// it retries without a backoff until it sees the expiry too.
+const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
+
 /// Something that ends some time.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -39,12 +45,19 @@ pub trait Waiting: Send + Sync {
 
     /// Ends if transaction `start_ts` waits for itself when it waits for `locked`, be it by way of others; else never.
     fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError>;
+
+    /// Ends when the TTL of the transaction that holds `locked` has expired. `now` is the current time. Only the primary lock
+    /// has the current TTL, so a process that cannot ask the primary keeps the default, which never ends.
+    fn expiry<'a>(&'a self, _locked: &'a LockInfo, _now: TimeStamp) -> Pending<'a, ()> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// What ends a wait.
 enum End {
     Turn,
     Deadlock(KeyError),
+    Expired,
     TimedOut,
 }
 
@@ -88,6 +101,7 @@ impl Storage {
                 // A transaction without other locks is in nobody's way.
                 let mut deadlock =
                     (!command.is_first_lock).then(|| waiting.deadlock(command.start_ts, &locked));
+                let mut expiry = waiting.expiry(&locked, self.client_time(command.for_update_ts));
                 poll_fn(|cx| {
                     if turn.as_mut().poll(cx).is_ready() {
                         return Poll::Ready(End::Turn);
@@ -97,6 +111,9 @@ impl Storage {
                     {
                         return Poll::Ready(End::Deadlock(error));
                     }
+                    if expiry.as_mut().poll(cx).is_ready() {
+                        return Poll::Ready(End::Expired);
+                    }
                     patience.as_mut().poll(cx).map(|()| End::TimedOut)
                 })
                 .await
@@ -104,6 +121,16 @@ impl Storage {
             match end {
                 End::Turn => had = Some(locked.key.clone()),
                 End::Deadlock(error) => return Ok(Err(error)),
+                End::Expired => {
+                    // The wait is over, so the next waiter must not be passed over for this one.
+                    drop(wait);
+                    let end_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
+                    if command.for_update_ts.physical_ms() <= end_ms {
+                        waiting.sleep(EXPIRY_PAUSE).await;
+                    }
+                    // `unchanged_ms` stays zero. After a short wait, client-go would not try to resolve the lock.
+                    return Ok(Err(KeyError::Locked(locked)));
+                }
                 End::TimedOut => {
                     // Clients ask for the state of a transaction only if it has not moved for some time.
                     let waited = self.inner().replicated().clock.monotonic().saturating_sub(since);

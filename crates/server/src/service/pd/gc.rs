@@ -3,13 +3,18 @@
 //!
 //! They are the whole cluster's. A keyspace has none of its own: a request that only asks, or puts up barriers, is taken for
 //! the cluster; one that collects in a keyspace alone is refused, as PD does it.
+//!
+//! A safe point never moves back, so no caller may move one past the current timestamp.
 
 use proto::pdpb::{self, keyspace_scope::Keyspace};
 use scheduler::{Advanced, Error, GcState, Now, Scheduler, ServiceSafePoint};
-use tonic::Status;
+use tonic::{Request, Status};
 use types::TimeStamp;
 
-use super::PdService;
+use super::{
+    PdService,
+    barriers::{BarrierChange, GC_WORKER, caller_of, is_owner_record},
+};
 
 /// The id that stands for the whole cluster. Those of keyspaces have three bytes.
 const NO_KEYSPACE: u32 = u32::MAX;
@@ -59,7 +64,7 @@ impl PdService {
         self.check(&request.header)?;
         let target = TimeStamp(request.target);
         let (header, Advanced { old, new, blocker }) = self
-            .collect_in(&request.keyspace_scope, move |scheduler, now| {
+            .collect_in(&request.keyspace_scope, target, move |scheduler, now| {
                 scheduler.advance_txn_safe_point(now, target)
             })
             .await?;
@@ -82,7 +87,7 @@ impl PdService {
         self.check(&request.header)?;
         let target = TimeStamp(request.target);
         let (header, Advanced { old, new, .. }) = self
-            .collect_in(&request.keyspace_scope, move |scheduler, now| {
+            .collect_in(&request.keyspace_scope, target, move |scheduler, now| {
                 scheduler.advance_gc_safe_point(now, target)
             })
             .await?;
@@ -92,39 +97,92 @@ impl PdService {
 
     pub(super) async fn on_set_gc_barrier(
         &self,
-        request: pdpb::SetGcBarrierRequest,
+        request: Request<pdpb::SetGcBarrierRequest>,
     ) -> Result<pdpb::SetGcBarrierResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
         self.check(&request.header)?;
-        let (id, ttl, at) =
-            (request.barrier_id, request.ttl_seconds, TimeStamp(request.barrier_ts));
-        let put = self.scheduler.run(move |scheduler, now| {
-            let barrier = scheduler.put_gc_barrier(now, id.as_bytes(), ttl, at)?;
+        let (id, at) = (request.barrier_id.as_bytes(), TimeStamp(request.barrier_ts));
+        let change = BarrierChange { caller, id, ttl_seconds: request.ttl_seconds, at };
+        let put = self.change_barrier(change, |scheduler, now, ttl| {
+            let barrier = scheduler.put_gc_barrier(now, id, ttl, at)?;
             Ok(scheduler::Answer { value: Some(barrier.value), after: barrier.after })
         });
-        let (header, barrier) = self.or_in_header(put.await)?;
+        let (header, barrier) = self.or_in_header(put.await?)?;
         let new_barrier_info = barrier.map(barrier_to_proto);
         Ok(pdpb::SetGcBarrierResponse { header, new_barrier_info })
     }
 
     pub(super) async fn on_delete_gc_barrier(
         &self,
-        request: pdpb::DeleteGcBarrierRequest,
+        request: Request<pdpb::DeleteGcBarrierRequest>,
     ) -> Result<pdpb::DeleteGcBarrierResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
         self.check(&request.header)?;
-        let id = request.barrier_id;
+        let id = request.barrier_id.as_bytes();
+        let change = BarrierChange { caller, id, ttl_seconds: 0, at: TimeStamp::ZERO };
         let removed = self
-            .scheduler
-            .run(move |scheduler, now| scheduler.remove_gc_barrier(now, id.as_bytes()))
-            .await;
+            .change_barrier(change, |scheduler, now, _| scheduler.remove_gc_barrier(now, id))
+            .await?;
         let (header, removed) = self.or_in_header(removed)?;
         let deleted_barrier_info = removed.map(barrier_to_proto);
         Ok(pdpb::DeleteGcBarrierResponse { header, deleted_barrier_info })
+    }
+
+    pub(super) async fn on_update_gc_safe_point(
+        &self,
+        request: pdpb::UpdateGcSafePointRequest,
+    ) -> Result<pdpb::UpdateGcSafePointResponse, Status> {
+        self.check(&request.header)?;
+        let target = TimeStamp(request.safe_point);
+        let updated = async {
+            self.check_not_future(target).await?;
+            self.scheduler.run(|scheduler, now| scheduler.update_gc_safe_point(now, target)).await
+        };
+        let (header, safe_point) = self.split(updated.await)?;
+        Ok(pdpb::UpdateGcSafePointResponse { header, new_safe_point: safe_point.0 })
+    }
+
+    pub(super) async fn on_update_service_gc_safe_point(
+        &self,
+        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
+    ) -> Result<pdpb::UpdateServiceGcSafePointResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
+        self.check(&request.header)?;
+        let (id, at) = (&request.service_id[..], TimeStamp(request.safe_point));
+        let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
+        // A barrier in the future is harmless, because it holds nothing back.
+        let checked = if id == GC_WORKER { self.check_not_future(at).await } else { Ok(()) };
+        let smallest = self.change_barrier(change, |scheduler, now, ttl| {
+            checked?;
+            scheduler.update_service_safe_point(now, id, ttl, at)
+        });
+        let (header, smallest) = self.split(smallest.await?.map(Some))?;
+        let response = smallest.map(|smallest| pdpb::UpdateServiceGcSafePointResponse {
+            header: None,
+            service_id: smallest.service,
+            ttl: smallest.ttl_seconds,
+            min_safe_point: smallest.safe_point.0,
+        });
+        Ok(pdpb::UpdateServiceGcSafePointResponse { header, ..response.unwrap_or_default() })
+    }
+
+    /// Rejects a safe point that is later than every timestamp issued so far.
+    async fn check_not_future(&self, target: TimeStamp) -> Result<(), Error> {
+        let now = self.scheduler.tso(1).await?;
+        if target <= now {
+            return Ok(());
+        }
+        let detail = format!(
+            "cannot move a safe point to {target}: that is in the future, and the current timestamp is {now}"
+        );
+        Err(Error::Invalid { detail })
     }
 
     /// Moves a safe point of the whole cluster.
     async fn collect_in(
         &self,
         scope: &Option<pdpb::KeyspaceScope>,
+        target: TimeStamp,
         advance: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Answer<Advanced>, Error>
         + Send
         + 'static,
@@ -133,7 +191,11 @@ impl PdService {
             let why = format!("keyspace {id} has no garbage collection of its own");
             return Ok((self.failed(pdpb::ErrorType::Unknown, why), Advanced::default()));
         }
-        self.or_in_header(self.scheduler.run(advance).await)
+        let advanced = async {
+            self.check_not_future(target).await?;
+            self.scheduler.run(advance).await
+        };
+        self.or_in_header(advanced.await)
     }
 
     /// Header and content of an answer. A request that makes no sense is told so in the header: these calls are that new.
@@ -170,7 +232,11 @@ fn state_to_proto(state: GcState, with_barriers: bool) -> pdpb::GcState {
         is_keyspace_level_gc: false,
         txn_safe_point: state.txn_safe_point.0,
         gc_safe_point: state.gc_safe_point.0,
-        gc_barriers: barriers.into_iter().map(barrier_to_proto).collect(),
+        gc_barriers: barriers
+            .into_iter()
+            .filter(|barrier| !is_owner_record(barrier))
+            .map(barrier_to_proto)
+            .collect(),
     }
 }
 

@@ -3,6 +3,7 @@
 //! Every answer carries the cluster's id. A request for another cluster is refused with FAILED_PRECONDITION; a
 //! cluster without stores answers with NOT_BOOTSTRAPPED in the header. What is not listed answers UNIMPLEMENTED.
 
+mod barriers;
 mod gc;
 mod heartbeats;
 mod lookups;
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::ClusterId;
 
+pub(crate) use barriers::is_owner_record;
 use heartbeats::Streams;
 pub(crate) use lookups::ALLOW_FOLLOWER;
 pub(crate) use members::Member;

@@ -11,6 +11,7 @@ use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
 use super::{
     Answer, Member, PdService,
+    barriers::caller_of,
     messages::{
         batch_scan_regions, check_address, cover, leader_to_proto, node_state, operator_to_proto,
         region_to_proto, scattered, stats_from_proto, stats_to_proto, store_from_proto,
@@ -364,15 +365,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::UpdateGcSafePointRequest>,
     ) -> Answer<pdpb::UpdateGcSafePointResponse> {
-        let request = request.into_inner();
-        self.check(&request.header)?;
-        let wanted = TimeStamp(request.safe_point);
-        let updated = self
-            .scheduler
-            .run(move |scheduler, now| scheduler.update_gc_safe_point(now, wanted))
-            .await;
-        let (header, safe_point) = self.split(updated)?;
-        Ok(Response::new(pdpb::UpdateGcSafePointResponse { header, new_safe_point: safe_point.0 }))
+        self.on_update_gc_safe_point(request.into_inner()).await.map(Response::new)
     }
 
     async fn get_gc_state(
@@ -407,41 +400,21 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::SetGcBarrierRequest>,
     ) -> Answer<pdpb::SetGcBarrierResponse> {
-        self.on_set_gc_barrier(request.into_inner()).await.map(Response::new)
+        self.on_set_gc_barrier(request).await.map(Response::new)
     }
 
     async fn delete_gc_barrier(
         &self,
         request: Request<pdpb::DeleteGcBarrierRequest>,
     ) -> Answer<pdpb::DeleteGcBarrierResponse> {
-        self.on_delete_gc_barrier(request.into_inner()).await.map(Response::new)
+        self.on_delete_gc_barrier(request).await.map(Response::new)
     }
 
     async fn update_service_gc_safe_point(
         &self,
         request: Request<pdpb::UpdateServiceGcSafePointRequest>,
     ) -> Answer<pdpb::UpdateServiceGcSafePointResponse> {
-        let request = request.into_inner();
-        self.check(&request.header)?;
-        let (service, ttl, wanted) =
-            (request.service_id, request.ttl, TimeStamp(request.safe_point));
-        let found = self
-            .scheduler
-            .run(move |scheduler, now| {
-                scheduler.update_service_safe_point(now, &service, ttl, wanted)
-            })
-            .await;
-        let (header, smallest) = self.split(found.map(Some))?;
-        let answer = smallest.map(|smallest| pdpb::UpdateServiceGcSafePointResponse {
-            header: None,
-            service_id: smallest.service,
-            ttl: smallest.ttl_seconds,
-            min_safe_point: smallest.safe_point.0,
-        });
-        Ok(Response::new(pdpb::UpdateServiceGcSafePointResponse {
-            header,
-            ..answer.unwrap_or_default()
-        }))
+        self.on_update_service_gc_safe_point(request).await.map(Response::new)
     }
 
     /// The balancers scatter all regions in time: nothing is done beyond that, and it is done at once.
@@ -449,17 +422,20 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::ScatterRegionRequest>,
     ) -> Answer<pdpb::ScatterRegionResponse> {
-        let request = request.into_inner();
+        let (caller, request) = (caller_of(&request), request.into_inner());
         self.check(&request.header)?;
         for id in scattered(&request) {
             let found = self.run(move |scheduler, _| scheduler.get_region_by_id(id)).await?;
-            if found.is_none() {
+            let Some(found) = found else {
                 let message = format!("region {id} not found");
                 return Ok(Response::new(pdpb::ScatterRegionResponse {
                     header: self.failed(pdpb::ErrorType::RegionNotFound, message),
                     ..pdpb::ScatterRegionResponse::default()
                 }));
-            }
+            };
+            // Clients scatter the regions on both sides of the keys at which they have split.
+            let KeyRange { start, end } = &found.region.range;
+            self.check_bounds(caller.as_ref(), |has| has(start) || has(end)).await?;
         }
         Ok(Response::new(pdpb::ScatterRegionResponse {
             header: self.header(),
@@ -523,14 +499,14 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::SplitRegionsRequest>,
     ) -> Answer<pdpb::SplitRegionsResponse> {
-        self.on_split_regions(request.into_inner()).await.map(Response::new)
+        self.on_split_regions(request).await.map(Response::new)
     }
 
     async fn split_and_scatter_regions(
         &self,
         request: Request<pdpb::SplitAndScatterRegionsRequest>,
     ) -> Answer<pdpb::SplitAndScatterRegionsResponse> {
-        self.on_split_and_scatter_regions(request.into_inner()).await.map(Response::new)
+        self.on_split_and_scatter_regions(request).await.map(Response::new)
     }
 
     /// TiKV asks this at its start; there is no such recovery here.

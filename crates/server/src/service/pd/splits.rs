@@ -7,11 +7,11 @@ use std::{
 
 use proto::pdpb;
 use scheduler::{Change, Error, LogPosition, Scheduler};
-use tonic::Status;
+use tonic::{Request, Status};
 use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
 
-use super::{PdService, messages::split_ids_to_proto};
-use crate::convert;
+use super::{PdService, barriers::caller_of, messages::split_ids_to_proto};
+use crate::{convert, entrance::Caller};
 
 /// How often it is looked whether regions were split, at most, whatever a client asks for.
 const LOOKS_MAX: u64 = 30;
@@ -95,9 +95,12 @@ impl PdService {
 
     pub(super) async fn on_split_regions(
         &self,
-        request: pdpb::SplitRegionsRequest,
+        request: Request<pdpb::SplitRegionsRequest>,
     ) -> Result<pdpb::SplitRegionsResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
         self.check(&request.header)?;
+        self.check_bounds(caller.as_ref(), |has| request.split_keys.iter().all(|key| has(key)))
+            .await?;
         let splitting = self.split_at(request.split_keys, request.retry_limit).await;
         let (header, splitting) = self.split(splitting)?;
         let (finished_percentage, regions_id) = (splitting.percentage(), splitting.regions());
@@ -106,9 +109,12 @@ impl PdService {
 
     pub(super) async fn on_split_and_scatter_regions(
         &self,
-        request: pdpb::SplitAndScatterRegionsRequest,
+        request: Request<pdpb::SplitAndScatterRegionsRequest>,
     ) -> Result<pdpb::SplitAndScatterRegionsResponse, Status> {
+        let (caller, request) = (caller_of(&request), request.into_inner());
         self.check(&request.header)?;
+        self.check_bounds(caller.as_ref(), |has| request.split_keys.iter().all(|key| has(key)))
+            .await?;
         let splitting = self.split_at(request.split_keys, request.retry_limit).await;
         let (header, splitting) = self.split(splitting)?;
         Ok(pdpb::SplitAndScatterRegionsResponse {
@@ -118,6 +124,24 @@ impl PdService {
             scatter_finished_percentage: 100,
             regions_id: splitting.regions(),
         })
+    }
+
+    /// Rejects a caller that is limited to a prefix unless `is_allowed` returns true. `is_allowed` gets a test for whether a region
+    /// bound is below the prefix.
+    pub(super) async fn check_bounds(
+        &self,
+        caller: Option<&Caller>,
+        is_allowed: impl FnOnce(&dyn Fn(&[u8]) -> bool) -> bool,
+    ) -> Result<(), Status> {
+        let Some((caller, space)) = caller.and_then(|caller| Some((caller, caller.space()?)))
+        else {
+            return Ok(());
+        };
+        let mode = self.run(|scheduler, _| scheduler.key_mode()).await?;
+        match is_allowed(&|bound| space.has_stored(bound, mode)) {
+            true => Ok(()),
+            false => Err(caller.refuse_keys(&space)),
+        }
     }
 
     /// Asks for splits until a region begins at each of `keys`, looking `retries` times more than once, or for half a minute if

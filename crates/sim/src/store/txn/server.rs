@@ -159,7 +159,8 @@ impl Waiting for Store<'_> {
     }
 
     fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError> {
-        let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key: locked.key.clone() };
+        let (key, tag) = (locked.key.clone(), Default::default());
+        let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key, tag };
         Box::pin(deadlock(self.port, edge))
     }
 }

@@ -1,0 +1,122 @@
+//! Removes keys outside a caller's prefix from responses.
+//!
+//! A lock on one of the caller's keys names its primary and, with async commit, its secondaries. A deadlock error names the keys
+//! that other transactions wait for. Every response type implements [`Redact`] explicitly, so a new one cannot be forgotten.
+
+use proto::{coprocessor, kvrpcpb};
+use types::Bytes;
+
+use super::Space;
+
+/// A response, or a part of one, that may name keys which the request did not.
+pub(crate) trait Redact {
+    /// Removes the keys outside `space`.
+    fn redact(&mut self, space: &Space);
+}
+
+impl<T: Redact> Redact for Option<T> {
+    fn redact(&mut self, space: &Space) {
+        if let Some(part) = self {
+            part.redact(space);
+        }
+    }
+}
+
+impl<T: Redact> Redact for Vec<T> {
+    fn redact(&mut self, space: &Space) {
+        self.iter_mut().for_each(|part| part.redact(space));
+    }
+}
+
+impl<T: Redact> Redact for Box<T> {
+    fn redact(&mut self, space: &Space) {
+        (**self).redact(space);
+    }
+}
+
+impl Redact for kvrpcpb::LockInfo {
+    fn redact(&mut self, space: &Space) {
+        // A status response repeats the name in its request, which may be an alias already.
+        if !space.has(&self.primary_lock) && self.primary_lock != self.key {
+            self.primary_lock = space.primary_alias(&self.key);
+        }
+        if !space.has_all(&self.secondaries) {
+            // A client would derive the wrong outcome from a partial list.
+            (self.use_async_commit, self.secondaries) = (false, Vec::new());
+        }
+    }
+}
+
+impl Redact for kvrpcpb::MvccLock {
+    fn redact(&mut self, space: &Space) {
+        if !space.has(&self.primary) {
+            self.primary = Bytes::new();
+        }
+        self.secondaries.retain(|key| space.has(key));
+    }
+}
+
+impl Redact for kvrpcpb::Deadlock {
+    fn redact(&mut self, space: &Space) {
+        if !space.has(&self.deadlock_key) {
+            (self.deadlock_key, self.deadlock_key_hash) = (Bytes::new(), 0);
+        }
+        for wait in self.wait_chain.iter_mut().filter(|wait| !space.has(&wait.key)) {
+            (wait.key, wait.key_hash, wait.resource_group_tag) = (Bytes::new(), 0, Bytes::new());
+        }
+    }
+}
+
+/// Implements [`Redact`] by redacting the listed fields.
+macro_rules! redact_fields {
+    ($($($message:ident)::+ { $($field:ident),* })*) => {$(
+        impl Redact for $($message)::+ {
+            fn redact(&mut self, _space: &Space) {
+                $(self.$field.redact(_space);)*
+            }
+        }
+    )*};
+}
+
+redact_fields! {
+    kvrpcpb::KeyError { locked, deadlock, primary_mismatch }
+    kvrpcpb::PrimaryMismatch { lock_info }
+    kvrpcpb::KvPair { error }
+    kvrpcpb::MvccInfo { lock }
+    kvrpcpb::GetResponse { error }
+    kvrpcpb::ScanResponse { error, pairs }
+    kvrpcpb::BatchGetResponse { error, pairs }
+    kvrpcpb::PrewriteResponse { errors }
+    kvrpcpb::CommitResponse { error }
+    kvrpcpb::CleanupResponse { error }
+    kvrpcpb::BatchRollbackResponse { error }
+    kvrpcpb::ScanLockResponse { error, locks }
+    kvrpcpb::ResolveLockResponse { error }
+    kvrpcpb::CheckTxnStatusResponse { error, lock_info }
+    kvrpcpb::TxnHeartBeatResponse { error }
+    kvrpcpb::CheckSecondaryLocksResponse { error, locks }
+    kvrpcpb::PessimisticLockResponse { errors }
+    kvrpcpb::PessimisticRollbackResponse { errors }
+    kvrpcpb::MvccGetByKeyResponse { info }
+    coprocessor::Response { locked }
+    // A caller with a prefix cannot send the requests for these two.
+    kvrpcpb::MvccGetByStartTsResponse {}
+    kvrpcpb::PhysicalScanLockResponse {}
+    // These contain no locks.
+    kvrpcpb::DeleteRangeResponse {}
+    kvrpcpb::SplitRegionResponse {}
+    kvrpcpb::UnsafeDestroyRangeResponse {}
+    kvrpcpb::RawGetResponse {}
+    kvrpcpb::RawBatchGetResponse {}
+    kvrpcpb::RawPutResponse {}
+    kvrpcpb::RawBatchPutResponse {}
+    kvrpcpb::RawDeleteResponse {}
+    kvrpcpb::RawBatchDeleteResponse {}
+    kvrpcpb::RawDeleteRangeResponse {}
+    kvrpcpb::RawScanResponse {}
+    kvrpcpb::RawBatchScanResponse {}
+    kvrpcpb::RawGetKeyTtlResponse {}
+    kvrpcpb::RawCasResponse {}
+    kvrpcpb::RawChecksumResponse {}
+    kvrpcpb::RawCoprocessorResponse {}
+}

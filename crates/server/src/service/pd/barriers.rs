@@ -1,0 +1,170 @@
+//! Authorization for GC barriers (service safe points).
+//!
+//! In a cluster with roles, a barrier belongs to the certificate name that set it. Only that name and admins may move or remove it.
+//! The owner is stored as a second barrier, the *owner record*, which has the largest timestamp and so holds nothing back. This
+//! needs no new log format, and schedulers of older versions replicate and expire the record like any other barrier.
+
+use scheduler::{Answer, Error, Now, Scheduler, ServiceSafePoint};
+use tonic::{Request, Status};
+use types::{Code, TimeStamp, limits::SERVICE_ID_BYTES_MAX};
+
+use super::PdService;
+use crate::{entrance::Caller, rights::Role};
+
+/// The service name under which older clients move the txn safe point.
+pub(super) const GC_WORKER: &[u8] = b"gc_worker";
+
+/// The prefix of owner records. A hash of the barrier's id and the owner's name follow.
+const OWNER_RECORD: &str = "tinykv-owner/";
+
+/// The prefix of the barriers that backups set.
+const BACKUP: &[u8] = b"tinykv-backup-";
+
+/// Whether `barrier` is an owner record, which listings omit.
+pub(crate) fn is_owner_record(barrier: &ServiceSafePoint) -> bool {
+    barrier.service.starts_with(OWNER_RECORD.as_bytes())
+}
+
+/// The caller of `request`, if the cluster has roles.
+pub(super) fn caller_of<Q>(request: &Request<Q>) -> Option<Caller> {
+    request.extensions().get::<Caller>().filter(|caller| caller.has_limits()).cloned()
+}
+
+/// The part of an owner record's name that identifies the barrier `id`.
+fn record_prefix(id: &[u8]) -> Vec<u8> {
+    format!("{OWNER_RECORD}{:016x}/", txn::deadlock::key_hash(id)).into_bytes()
+}
+
+/// A request to set a barrier, or to remove it if the TTL is not positive.
+pub(super) struct BarrierChange<'a> {
+    pub(super) caller: Option<Caller>,
+    pub(super) id: &'a [u8],
+    pub(super) ttl_seconds: i64,
+    pub(super) at: TimeStamp,
+}
+
+impl PdService {
+    /// Runs `apply` if the caller may make `change`, and updates the owner record. `apply` gets the TTL to use.
+    ///
+    /// # Errors
+    /// The outer error is a missing permission. The inner error comes from the scheduler.
+    pub(super) async fn change_barrier<T>(
+        &self,
+        change: BarrierChange<'_>,
+        apply: impl FnOnce(&mut Scheduler, Now, i64) -> Result<Answer<T>, Error>,
+    ) -> Result<Result<T, Error>, Status> {
+        if let Some(caller) = &change.caller {
+            if let Some(space) = caller.space() {
+                let (name, code) = (caller.name().unwrap_or_default(), Code::RoleMissing);
+                return Err(caller.refuse(format!(
+                    "{name} may touch only {space}, and a GC barrier applies to all keys [{code}]"
+                )));
+            }
+            if change.id == GC_WORKER || change.id.starts_with(OWNER_RECORD.as_bytes()) {
+                caller.check(Role::Admin)?;
+            }
+        }
+        let changed = self.scheduler.run(|scheduler, now| {
+            let before = scheduler.gc_state(now)?;
+            let ttl_seconds = match change.allowed_ttl(&before.value.barriers) {
+                Ok(ttl_seconds) => ttl_seconds,
+                Err(why) => return Ok(Answer { value: Err(why), after: before.after }),
+            };
+            let applied = apply(scheduler, now, ttl_seconds)?;
+            change.update_owner_records(scheduler, now, &before.value.barriers)?;
+            Ok(Answer { value: Ok(applied.value), after: scheduler.gc_state(now)?.after })
+        });
+        match changed.await {
+            Ok(Ok(value)) => Ok(Ok(value)),
+            Ok(Err(why)) => Err(match &change.caller {
+                Some(caller) => caller.refuse(why),
+                None => Status::permission_denied(why),
+            }),
+            Err(error) => Ok(Err(error)),
+        }
+    }
+}
+
+impl BarrierChange<'_> {
+    /// The name of the owner record that makes the caller the barrier's owner.
+    fn own_record(&self) -> Option<Vec<u8>> {
+        let mut record = record_prefix(self.id);
+        record.extend(self.caller.as_ref()?.name()?.as_bytes());
+        record.truncate(SERVICE_ID_BYTES_MAX);
+        Some(record)
+    }
+
+    /// The barrier and its owner record among `barriers`.
+    fn find<'a>(
+        &self,
+        barriers: &'a [ServiceSafePoint],
+    ) -> Option<(&'a ServiceSafePoint, Option<&'a ServiceSafePoint>)> {
+        let barrier = barriers.iter().find(|barrier| barrier.service == self.id)?;
+        let prefix = record_prefix(self.id);
+        Some((barrier, barriers.iter().find(|record| record.service.starts_with(&prefix))))
+    }
+
+    /// The TTL with which the change may be applied, or the reason why it may not.
+    fn allowed_ttl(&self, barriers: &[ServiceSafePoint]) -> Result<i64, String> {
+        let writer = self.caller.as_ref().filter(|caller| !caller.has_role(Role::Admin));
+        let Some((caller, (barrier, record))) = writer.zip(self.find(barriers)) else {
+            return Ok(self.ttl_seconds);
+        };
+        let owner = match record {
+            Some(record) if self.own_record().is_some_and(|own| record.service == own) => None,
+            Some(record) => {
+                Some(String::from_utf8_lossy(&record.service[record_prefix(self.id).len()..]))
+            }
+            // A barrier that predates roles has no owner. Its service must still be able to advance it.
+            None => self.id.starts_with(BACKUP).then(|| "a backup".into()),
+        };
+        match owner {
+            None => Ok(self.ttl_seconds),
+            // Any writer may extend a barrier, so that a backup can be resumed with another certificate.
+            Some(_) if self.ttl_seconds > 0 && self.at == barrier.safe_point => {
+                Ok(self.ttl_seconds.max(barrier.ttl_seconds))
+            }
+            Some(owner) => Err(format!(
+                "{} cannot move or remove the GC barrier {}: it belongs to {owner}, so this needs the role admin [{}]",
+                caller.name().unwrap_or_default(),
+                types::key::display(self.id),
+                Code::RoleMissing,
+            )),
+        }
+    }
+
+    /// Gives the barrier an owner record with the barrier's TTL, and removes the records of barriers that no longer exist.
+    /// The caller waits until these changes are durable.
+    fn update_owner_records(
+        &self,
+        scheduler: &mut Scheduler,
+        now: Now,
+        before: &[ServiceSafePoint],
+    ) -> Result<(), Error> {
+        let after = scheduler.gc_state(now)?.value.barriers;
+        let record = match self.find(before) {
+            Some((_, Some(record))) => Some(record.service.to_vec()),
+            Some((_, None)) if self.id.starts_with(BACKUP) => None,
+            _ => self.own_record(),
+        };
+        // A record is stale unless its barrier existed both before and after the change.
+        let kept =
+            |barrier: &&ServiceSafePoint| before.iter().any(|old| old.service == barrier.service);
+        let in_use: Vec<_> =
+            after.iter().filter(kept).map(|barrier| record_prefix(&barrier.service)).collect();
+        for stale in after.iter().filter(|barrier| is_owner_record(barrier)) {
+            if !in_use.iter().any(|prefix| stale.service.starts_with(prefix)) {
+                let _ =
+                    scheduler.update_service_safe_point(now, &stale.service, 0, TimeStamp::ZERO)?;
+            }
+        }
+        let barrier = self.find(&after).filter(|(barrier, _)| !is_owner_record(barrier));
+        if let Some(((barrier, _), record)) = barrier.zip(record) {
+            // A barrier in its last second has a TTL of zero, which would remove the record.
+            let ttl_seconds = barrier.ttl_seconds.max(1);
+            let _ =
+                scheduler.update_service_safe_point(now, &record, ttl_seconds, TimeStamp::MAX)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,610 @@
+//! Verifies what a restricted caller claims about a transaction.
+//!
+//! In Percolator any client that encounters a lock resolves it, and the store trusts that client about the current time, the
+//! primary key and the outcome. A caller that may only read, or is limited to a prefix, gets no such trust:
+//!
+//! - The current time comes from the scheduler.
+//! - A lock is committed or rolled back only as its primary has decided. The store asks the primary (`txn_status.rs`).
+//! - A missing primary is rolled back only if an expired lock names it.
+//! - The store recovers an expired async-commit transaction itself. Until then the caller sees an ordinary live lock.
+//!
+//! A writer with a prefix is trusted with a transaction that is *confined*: all of its locks, and all keys that they name, are
+//! below the prefix. Proving that takes a search of all stores, so each store remembers the locks that such writers created.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    hash::{BuildHasher, RandomState},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use engine::Snapshot;
+use proto::kvrpcpb::{
+    self, Action, CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
+    CheckTxnStatusResponse, CleanupRequest, CleanupResponse, LockInfo,
+};
+use storage::Timestamps;
+use txn::{
+    Key, KeyError, Lock, Reader, TxnRecord,
+    commands::{Command, PessimisticRollback, ResolveLocks},
+};
+use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY_BYTES_MAX};
+
+use super::{
+    kv::{KvService, STEPS_OF_GET},
+    txn::ENDED_AT_ONCE,
+    txn_peers::Failure,
+    txn_status::{Status, is_pessimistic},
+};
+use crate::{
+    convert::context,
+    convert_txn::found_lock,
+    rights::{Limits, Primary, Space},
+};
+
+/// For how long the store extrapolates the last timestamp that it fetched from the scheduler.
+const EXTRAPOLATE_FOR: Duration = Duration::from_secs(1);
+
+/// How far a timestamp may exceed that estimate without a new fetch. It covers the latency of the last fetch.
+const ESTIMATE_SLACK: Duration = Duration::from_millis(20);
+
+/// The remaining TTL that is reported when a lock has disappeared or cannot be found. The client then repeats its request.
+const RETRY_AFTER_MS: u64 = 20;
+
+/// The size of one generation of [`CreatedLocks`].
+const CREATED_LOCKS_MAX: usize = 1 << 17;
+
+/// The state that the checks share across the requests of one store.
+#[derive(Debug, Default)]
+pub(super) struct GuardState {
+    /// The last timestamp fetched from the scheduler, and the monotonic time of its arrival.
+    fetched: Mutex<(TimeStamp, Duration)>,
+    created: Mutex<CreatedLocks>,
+    hasher: RandomState,
+}
+
+/// Keyed hashes of the most recent locks that writers with a prefix created. A missing entry only costs a search.
+#[derive(Debug, Default)]
+struct CreatedLocks {
+    current: HashSet<u64>,
+    previous: HashSet<u64>,
+}
+
+impl GuardState {
+    fn remember(&self, space: &Space, start_ts: TimeStamp, keys: &[Bytes]) {
+        for key in keys {
+            let hash = self.hasher.hash_one((space, start_ts.0, key));
+            let mut created = lock(&self.created);
+            if CREATED_LOCKS_MAX <= created.current.len() {
+                created.previous = std::mem::take(&mut created.current);
+            }
+            created.current.insert(hash);
+        }
+    }
+
+    /// Whether a writer limited to `space` created `found`.
+    fn was_created_in(&self, space: &Space, found: &LockInfo) -> bool {
+        let hash = self.hasher.hash_one((space, found.lock_version, &found.key));
+        let created = lock(&self.created);
+        is_inside(space, found)
+            && (created.current.contains(&hash) || created.previous.contains(&hash))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether all keys that `lock` names are in `space`.
+fn is_inside(space: &Space, lock: &LockInfo) -> bool {
+    space.has_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
+}
+
+/// The locks that a verified request may end.
+#[derive(Debug, Default)]
+struct Verified {
+    /// The keys on which the claimed outcome may be applied.
+    decided: Vec<Bytes>,
+    /// Pessimistic locks that an undecided transaction no longer uses.
+    abandoned: Vec<LockInfo>,
+}
+
+impl KvService {
+    /// Rejects a restricted caller's timestamp if the scheduler has not issued it yet.
+    ///
+    /// A read raises `max_ts`, and async-commit and one-phase transactions commit above `max_ts`. A read in the future would
+    /// therefore hide other clients' commits until then.
+    pub(super) async fn check_issued(&self, ts: TimeStamp) -> Result<(), KeyError> {
+        if self.limits().is_none() || ts == TimeStamp::MAX {
+            return Ok(());
+        }
+        let (fetched, at) = *lock(&self.guard().fetched);
+        let ahead = self.times().now().saturating_sub(at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
+        if ts.physical_ms() <= fetched.physical_ms() + ahead.as_millis() as u64 {
+            return Ok(());
+        }
+        match Box::pin(self.scheduler_time()).await {
+            Ok(limit) if limit < ts => Err(KeyError::InTheFuture { ts, limit }),
+            // Reads continue without a scheduler. The coarser check that applies to all callers still bounds them.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    async fn scheduler_time(&self) -> Result<TimeStamp, Failure> {
+        let now = self.placement().timestamp().await.map_err(Failure::busy)?;
+        let mut fetched = lock(&self.guard().fetched);
+        *fetched = (*fetched).max((now, self.times().now()));
+        Ok(now)
+    }
+
+    /// Admits a prewrite or a pessimistic lock request, unless it would modify the lock of a transaction that is not confined.
+    pub(super) async fn admit_locks(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        start_ts: TimeStamp,
+        keys: Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        self.require_own(limits, context, start_ts, &keys).await?;
+        if let Some(space) = limits.writable_space() {
+            self.guard().remember(space, start_ts, &keys);
+        }
+        Ok(())
+    }
+
+    /// Fails if one of `keys` holds a lock of the transaction `start_ts` and the caller is not trusted with that transaction.
+    pub(super) async fn require_own(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        start_ts: TimeStamp,
+        keys: &[Bytes],
+    ) -> Result<(), Failure> {
+        let locks = self.locks_on(context, keys, move |lock| lock.start_ts == start_ts).await?;
+        if locks.is_empty() || self.is_trusted(limits, start_ts, &locks).await? {
+            return Ok(());
+        }
+        let what = format!("modify the locks of transaction {start_ts}, which has other keys");
+        Err(Failure::abort(limits.reject(&what)))
+    }
+
+    /// Admits a commit at `commit_ts`, or a rollback if that is zero.
+    pub(super) async fn admit_ending(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        keys: &[Bytes],
+        start_ts: TimeStamp,
+        commit_ts: TimeStamp,
+    ) -> Result<(), Failure> {
+        let locks = self.locks_on(context, keys, move |lock| lock.start_ts == start_ts).await?;
+        let count = locks.len();
+        match self.verify(limits, locks, start_ts, Some(commit_ts)).await?.decided.len() == count {
+            true => Ok(()),
+            false => Err(unproven(limits, start_ts, Some(commit_ts))),
+        }
+    }
+
+    /// Executes a ResolveLock request. An empty key list means the whole region.
+    pub(super) async fn guarded_resolve(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        command: ResolveLocks,
+    ) -> Result<(), Failure> {
+        let claims =
+            command.txns.into_iter().map(|(start_ts, end)| (start_ts, Some(end))).collect();
+        self.end_verified(limits, context, &command.keys, claims, |_| true).await
+    }
+
+    /// Executes a PessimisticRollback request. An empty key list means the whole region.
+    pub(super) async fn guarded_unlock(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        mut command: PessimisticRollback,
+    ) -> Result<(), Failure> {
+        let (keys, claims) = (std::mem::take(&mut command.keys), [(command.start_ts, None)].into());
+        self.end_verified(limits, context, &keys, claims, move |lock| command.is_for(lock)).await
+    }
+
+    /// Ends the locks on `keys`, or in the whole region, as far as the `claims` about their transactions are true.
+    async fn end_verified(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        keys: &[Bytes],
+        claims: BTreeMap<TimeStamp, Option<TimeStamp>>,
+        is_meant: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
+    ) -> Result<(), Failure> {
+        let claims = Arc::new(claims);
+        let claimed = Arc::clone(&claims);
+        let is_meant = move |lock: &Lock| claimed.contains_key(&lock.start_ts) && is_meant(lock);
+        if !keys.is_empty() {
+            let locks = self.locks_on(context, keys, is_meant).await?;
+            return self.end_page(limits, context, locks, &claims).await;
+        }
+        let mut rest = KeyRange::all();
+        loop {
+            let (page, next) =
+                self.locks(context, rest.clone(), ENDED_AT_ONCE, is_meant.clone()).await?;
+            let locks =
+                page.into_iter().filter(|(key, _)| self.may_touch(key)).map(found_lock).collect();
+            self.end_page(limits, context, locks, &claims).await?;
+            let Some(next) = next else { return Ok(()) };
+            rest.start = next;
+            runtime::aside::turn().await;
+        }
+    }
+
+    async fn end_page(
+        &self,
+        limits: &Limits,
+        context: &RequestContext,
+        locks: Vec<LockInfo>,
+        claims: &BTreeMap<TimeStamp, Option<TimeStamp>>,
+    ) -> Result<(), Failure> {
+        let mut by_txn: BTreeMap<TimeStamp, Vec<LockInfo>> = BTreeMap::new();
+        for lock in locks {
+            by_txn.entry(TimeStamp(lock.lock_version)).or_default().push(lock);
+        }
+        for (start_ts, locks) in by_txn {
+            let claim = claims.get(&start_ts).copied().flatten();
+            let Verified { decided, abandoned } =
+                self.verify(limits, locks, start_ts, claim).await?;
+            if let Some(commit_ts) = claim.filter(|_| !decided.is_empty()) {
+                let txns = [(start_ts, commit_ts)].into();
+                self.write(context, ResolveLocks { keys: decided, txns }).await?;
+            }
+            // The transaction may lock or prewrite these keys again meanwhile. PessimisticRollback leaves such locks alone.
+            if let Some(latest) = abandoned.iter().map(|lock| lock.lock_for_update_ts).max() {
+                let keys = abandoned.into_iter().map(|lock| lock.key).collect();
+                let for_update_ts = TimeStamp(latest);
+                self.write(context, PessimisticRollback { keys, start_ts, for_update_ts }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&self, context: &RequestContext, command: impl Command) -> Result<(), Failure> {
+        self.known(std::pin::pin!(self.storage().txn_write(context, command))).await??;
+        Ok(())
+    }
+
+    /// Checks a claim about `locks`, which belong to the transaction `start_ts`. The claim is a commit timestamp, zero for a
+    /// rollback, or `None` for the release of pessimistic locks.
+    async fn verify(
+        &self,
+        limits: &Limits,
+        locks: Vec<LockInfo>,
+        start_ts: TimeStamp,
+        claim: Option<TimeStamp>,
+    ) -> Result<Verified, Failure> {
+        let mut verified = Verified::default();
+        if locks.is_empty() || self.is_trusted(limits, start_ts, &locks).await? {
+            match claim {
+                Some(_) => verified.decided = locks.into_iter().map(|lock| lock.key).collect(),
+                None => verified.abandoned = locks,
+            }
+            return Ok(verified);
+        }
+        let now = self.scheduler_time().await?;
+        // The pessimistic locks of one transaction may name different primaries.
+        let mut statuses: BTreeMap<(Bytes, bool), Status> = BTreeMap::new();
+        for lock in locks {
+            let group = (lock.primary_lock.clone(), is_pessimistic(&lock));
+            if !statuses.contains_key(&group) {
+                statuses.insert(group.clone(), self.status_of(&lock, TimeStamp::ZERO, now).await?);
+            }
+            match &statuses[&group] {
+                Status::Committed(commit_ts) if claim == Some(*commit_ts) => {
+                    verified.decided.push(lock.key)
+                }
+                Status::RolledBack(_) if claim == Some(TimeStamp::ZERO) => {
+                    verified.decided.push(lock.key)
+                }
+                status if is_pessimistic(&lock) && status.frees(&lock, now) => {
+                    verified.abandoned.push(lock)
+                }
+                // A client may have seen the primary lock expire. This lock stays until its own TTL ends.
+                Status::Missing if is_pessimistic(&lock) => {}
+                _ => return Err(unproven(limits, start_ts, claim)),
+            }
+        }
+        Ok(verified)
+    }
+
+    /// Whether the caller is a writer with a prefix, and the transaction that holds `locks` is confined to that prefix.
+    async fn is_trusted(
+        &self,
+        limits: &Limits,
+        start_ts: TimeStamp,
+        locks: &[LockInfo],
+    ) -> Result<bool, Failure> {
+        let Some(space) = limits.writable_space() else { return Ok(false) };
+        if !locks.iter().all(|lock| is_inside(space, lock)) {
+            return Ok(false);
+        }
+        if self.are_created_by(limits, locks) {
+            return Ok(true);
+        }
+        Ok(self.find_lock(start_ts, |lock| !is_inside(space, lock)).await?.is_none())
+    }
+
+    /// Whether `locks` is not empty and a writer with the caller's prefix created all of them on this store.
+    fn are_created_by(&self, limits: &Limits, locks: &[LockInfo]) -> bool {
+        let Some(space) = limits.writable_space() else { return false };
+        !locks.is_empty() && locks.iter().all(|lock| self.guard().was_created_in(space, lock))
+    }
+
+    /// The locks on `keys` that `is_meant` accepts.
+    async fn locks_on(
+        &self,
+        context: &RequestContext,
+        keys: &[Bytes],
+        is_meant: impl Fn(&Lock) -> bool + Send + Sync + 'static,
+    ) -> Result<Vec<LockInfo>, Failure> {
+        let (steps, keys) = (STEPS_OF_GET * keys.len(), self.checked_keys(context, keys)?);
+        let look = move |snapshot: &dyn Snapshot, _: &Region| {
+            let (reader, mut locks) = (Reader::new(snapshot), Vec::new());
+            for key in &keys {
+                let lock = reader.load_lock(&Key::new(key.clone()))?.filter(&is_meant);
+                locks.extend(lock.map(|lock| found_lock((key.clone(), lock))));
+            }
+            Ok(locks)
+        };
+        Ok(self.look_at_records(context, steps, look).await?)
+    }
+
+    /// Returns `keys` in their order without duplicates, after checking that they are valid and in the request's region.
+    fn checked_keys(
+        &self,
+        context: &RequestContext,
+        keys: &[Bytes],
+    ) -> Result<Vec<Bytes>, Failure> {
+        if let Some(key) = keys.iter().find(|key| KEY_BYTES_MAX < key.len()) {
+            return Err(storage::Error::KeyTooLarge { size: key.len() }.into());
+        }
+        if let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) {
+            let range = KeyRange { start: first.clone(), end: [&last[..], &[0]].concat().into() };
+            match self.storage().check_txn_range(context, &range) {
+                // The scheduler may not know the split yet. The look at the records reports it once the scheduler does.
+                Err(storage::Error::Region(types::RegionError::EpochNotMatch { .. })) => {}
+                checked => checked?,
+            }
+        }
+        let mut seen = HashSet::new();
+        Ok(keys.iter().filter(|key| seen.insert(*key)).cloned().collect())
+    }
+
+    /// Answers a CheckTxnStatus request. `None` means that the request may be executed as sent.
+    pub(super) async fn guard_status(
+        &self,
+        limits: &Limits,
+        request: &CheckTxnStatusRequest,
+    ) -> Result<Option<CheckTxnStatusResponse>, Failure> {
+        let (named, start_ts) = (&request.primary_key, TimeStamp(request.lock_ts));
+        let context = context(request.context.as_ref());
+        self.storage().check_cluster(&context)?;
+        let primary = limits.space().map_or(Primary::Inside, |space| space.primary(named));
+        if primary == Primary::Inside {
+            let keys = std::slice::from_ref(named);
+            let locks =
+                self.locks_on(&context, keys, move |lock| lock.start_ts == start_ts).await?;
+            // The search is worth its cost only for a client that ends its own transaction before the TTL does.
+            let ends_early = request.current_ts == TimeStamp::MAX.0;
+            if self.are_created_by(limits, &locks)
+                || (ends_early && self.is_trusted(limits, start_ts, &locks).await?)
+            {
+                return Ok(None);
+            }
+        }
+        let reader_ts = TimeStamp(request.caller_start_ts);
+        let scheduler_time = self.scheduler_time().await?;
+        self.check_issued(start_ts).await?;
+        self.check_issued(reader_ts).await?;
+        let now = scheduler_time.min(TimeStamp(request.current_ts));
+        let retry = || retry_soon(request, now);
+        let is_own = |lock: &LockInfo| self.may_touch(&lock.key);
+
+        // The lock that the caller has encountered.
+        let met = match primary {
+            Primary::Inside => {
+                let status = self.status_at(named, start_ts, reader_ts, now).await?;
+                let needs_proof = status.is_unwritten()
+                    && !request.resolving_pessimistic_lock
+                    && (request.rollback_if_not_exist || !matches!(status, Status::Missing));
+                let is_proof =
+                    |lock: &LockInfo| lock.primary_lock == named && !is_pessimistic(lock);
+                let met = match needs_proof {
+                    true => self.find_lock(start_ts, is_proof).await?,
+                    false => None,
+                };
+                match met {
+                    Some(met) => met,
+                    None => return direct_response(request, status, now).map(Some),
+                }
+            }
+            Primary::Of(key) => match self.peek_status(&key, start_ts).await? {
+                Status::NotPrimary(met) => *met,
+                status => return Ok(Some(outcome(request, status).unwrap_or_else(|_| retry()))),
+            },
+            Primary::Unnamed => match self.find_lock(start_ts, is_own).await? {
+                Some(met) => met,
+                None => return Ok(Some(retry())),
+            },
+            // A store of an older version shows the real primary.
+            Primary::Outside => {
+                let met =
+                    self.find_lock(start_ts, |lock| is_own(lock) && lock.primary_lock == named);
+                met.await?.ok_or_else(|| {
+                    let what = format!("check transaction {start_ts} at {}", key::display(named));
+                    Failure::abort(limits.reject(&what))
+                })?
+            }
+        };
+        let status = self.status_of(&met, reader_ts, now).await?;
+        Ok(Some(match outcome(request, status) {
+            Ok(response) => response,
+            Err(status) if is_pessimistic(&met) && status.frees(&met, now) => {
+                ended(Action::LockNotExistDoNothing)
+            }
+            Err(_) => live(request, &met, Action::NoAction),
+        }))
+    }
+
+    /// Answers a Cleanup request. `None` means that the request may be executed as sent.
+    pub(super) async fn guard_cleanup(
+        &self,
+        limits: &Limits,
+        request: &CleanupRequest,
+    ) -> Result<Option<CleanupResponse>, Failure> {
+        let check = CheckTxnStatusRequest {
+            context: request.context.clone(),
+            primary_key: request.key.clone(),
+            lock_ts: request.start_version,
+            current_ts: if request.current_ts == 0 { TimeStamp::MAX.0 } else { request.current_ts },
+            rollback_if_not_exist: true,
+            ..CheckTxnStatusRequest::default()
+        };
+        Ok(self.guard_status(limits, &check).await?.map(|status| {
+            let locked = |lock| kvrpcpb::KeyError { locked: Some(lock), ..Default::default() };
+            let error = status.lock_info.map(|lock| Box::new(locked(lock)));
+            CleanupResponse { error, commit_version: status.commit_version, ..Default::default() }
+        }))
+    }
+
+    /// Answers a CheckSecondaryLocks request. `None` means that the request may be executed as sent.
+    pub(super) async fn guard_secondaries(
+        &self,
+        limits: &Limits,
+        request: &CheckSecondaryLocksRequest,
+    ) -> Result<Option<CheckSecondaryLocksResponse>, Failure> {
+        let (context, start_ts) =
+            (context(request.context.as_ref()), TimeStamp(request.start_version));
+        let keys = self.checked_keys(&context, &request.keys)?;
+        // The command stops at the first key without a prewrite lock, and rolls that key back unless it has a record.
+        let look = move |snapshot: &dyn Snapshot, _: &Region| {
+            let mut reader = Reader::new(snapshot);
+            for user_key in &keys {
+                let key = Key::new(user_key.clone());
+                let writes = match reader.load_lock(&key)?.filter(|lock| lock.start_ts == start_ts)
+                {
+                    Some(lock) if !lock.is_pessimistic() => continue,
+                    Some(_) => true,
+                    None => matches!(reader.txn_record(&key, start_ts)?, TxnRecord::None { .. }),
+                };
+                return Ok(writes.then(|| user_key.clone()));
+            }
+            Ok(None)
+        };
+        let steps = STEPS_OF_GET * request.keys.len();
+        let Some(unwritten) = self.look_at_records(&context, steps, look).await? else {
+            return Ok(None);
+        };
+        if self.is_trusted(limits, start_ts, &[]).await? {
+            return Ok(None);
+        }
+        if let Some(primary) =
+            self.find_lock(start_ts, |lock| lock.secondaries.contains(&unwritten)).await?
+        {
+            let now = self.scheduler_time().await?;
+            match self.status_at(&primary.key, start_ts, TimeStamp::ZERO, now).await? {
+                Status::RolledBack(_) => return Ok(Some(CheckSecondaryLocksResponse::default())),
+                Status::Committed(TimeStamp(commit_ts)) => {
+                    return Ok(Some(CheckSecondaryLocksResponse {
+                        commit_ts,
+                        ..Default::default()
+                    }));
+                }
+                _ => {}
+            }
+        }
+        Err(unproven(limits, start_ts, Some(TimeStamp::ZERO)))
+    }
+}
+
+/// The rejection of a claim that the transaction's primary does not confirm.
+fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> Failure {
+    let what = match claim {
+        None => format!("release the locks of transaction {start_ts}"),
+        Some(TimeStamp::ZERO) => format!("roll back transaction {start_ts}"),
+        Some(commit_ts) => format!("commit transaction {start_ts} at {commit_ts}"),
+    };
+    Failure::abort(limits.reject(&format!("{what}: its primary key does not record that outcome")))
+}
+
+/// The response for a transaction that is decided or has a primary lock. Any other status is returned as the error.
+fn outcome(
+    request: &CheckTxnStatusRequest,
+    status: Status,
+) -> Result<CheckTxnStatusResponse, Status> {
+    match status {
+        Status::Committed(TimeStamp(commit_version)) => {
+            Ok(CheckTxnStatusResponse { commit_version, ..Default::default() })
+        }
+        Status::RolledBack(action) => Ok(ended(action)),
+        Status::Live { lock, action } => Ok(live(request, &lock, action)),
+        other => Err(other),
+    }
+}
+
+/// The response to a request that names its primary directly, when no lock proves that the transaction is overdue.
+fn direct_response(
+    request: &CheckTxnStatusRequest,
+    status: Status,
+    now: TimeStamp,
+) -> Result<CheckTxnStatusResponse, Failure> {
+    match outcome(request, status) {
+        Ok(response) => Ok(response),
+        Err(Status::NotPrimary(lock)) => {
+            let primary_mismatch = Some(kvrpcpb::PrimaryMismatch { lock_info: Some(lock) });
+            Err(Failure::Key(Box::new(kvrpcpb::KeyError {
+                primary_mismatch,
+                ..Default::default()
+            })))
+        }
+        Err(Status::Released) => Ok(ended(Action::TtlExpirePessimisticRollback)),
+        Err(_) if !request.rollback_if_not_exist => {
+            let (start_ts, primary) = (TimeStamp(request.lock_ts), request.primary_key.clone());
+            Err(KeyError::TxnNotFound { start_ts, primary }.into())
+        }
+        Err(_) if request.resolving_pessimistic_lock => Ok(ended(Action::LockNotExistDoNothing)),
+        // After TxnNotFound, client-go would repeat this request without a pause.
+        Err(_) => Ok(retry_soon(request, now)),
+    }
+}
+
+fn ended(action: Action) -> CheckTxnStatusResponse {
+    CheckTxnStatusResponse { action: action.into(), ..Default::default() }
+}
+
+/// Reports a live transaction. The lock names only the requested key and hides async commit, so that the client neither learns
+/// other keys nor starts a recovery of its own.
+fn live(
+    request: &CheckTxnStatusRequest,
+    lock: &LockInfo,
+    action: Action,
+) -> CheckTxnStatusResponse {
+    // Clients take a TTL of zero for the end of the transaction.
+    let lock_ttl = lock.lock_ttl.max(1);
+    let lock = LockInfo {
+        key: request.primary_key.clone(),
+        primary_lock: request.primary_key.clone(),
+        lock_version: request.lock_ts,
+        lock_ttl,
+        lock_type: lock.lock_type,
+        lock_for_update_ts: lock.lock_for_update_ts,
+        min_commit_ts: lock.min_commit_ts,
+        txn_size: lock.txn_size,
+        ..LockInfo::default()
+    };
+    CheckTxnStatusResponse { lock_ttl, lock_info: Some(Box::new(lock)), ..ended(action) }
+}
+
+/// Reports a transaction that is about to expire, so that the client retries the request that encountered the lock.
+fn retry_soon(request: &CheckTxnStatusRequest, now: TimeStamp) -> CheckTxnStatusResponse {
+    let age = now.physical_ms().saturating_sub(TimeStamp(request.lock_ts).physical_ms());
+    let lock = LockInfo { lock_ttl: age + RETRY_AFTER_MS, ..LockInfo::default() };
+    live(request, &lock, Action::NoAction)
+}

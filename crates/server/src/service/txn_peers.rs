@@ -1,0 +1,307 @@
+//! Transactional requests that a store sends on its own behalf, to itself or to other stores.
+//!
+//! They use TiKV's protocol and the store's own certificate, so stores of older versions answer them too.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use proto::{
+    kvrpcpb::{
+        self, CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
+        CheckTxnStatusResponse, Context, LockInfo, PhysicalScanLockRequest, ResolveLockRequest,
+        ResolveLockResponse,
+    },
+    metapb,
+    tikvpb::tikv_client::TikvClient,
+};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use txn::commands::{ResolveLocks, TtlRule};
+use types::{ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limits};
+
+use super::kv::KvService;
+use crate::{
+    convert,
+    errors::{Answer, KeyAnswer},
+    placement::PlacementError,
+};
+
+/// How long another store may take to respond.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a request is sent before the client is told to retry, and the pause between two attempts.
+const ATTEMPTS: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The page size of a lock search.
+const LOCKS_PER_PAGE: u32 = 1024;
+
+/// Why the store could not do what a client's request needs.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// A region error or an error of this store.
+    Storage(Box<storage::Error>),
+    /// An error about a key or a transaction.
+    Key(Box<kvrpcpb::KeyError>),
+}
+
+impl Failure {
+    /// A temporary failure. Clients back off and retry.
+    pub(super) fn busy(cause: impl std::fmt::Display) -> Failure {
+        let reason = format!("cannot verify the state of a transaction: {cause}");
+        let busy = RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER };
+        storage::Error::from(busy).into()
+    }
+
+    /// A final failure.
+    pub(super) fn abort(abort: String) -> Failure {
+        Failure::Key(Box::new(kvrpcpb::KeyError { abort, ..Default::default() }))
+    }
+
+    pub(super) fn into_response<A: KeyAnswer>(self) -> A {
+        match self {
+            Failure::Storage(error) => A::failed(&error),
+            Failure::Key(error) => {
+                let mut response = A::default();
+                response.set_key_error(*error);
+                response
+            }
+        }
+    }
+}
+
+impl From<storage::Error> for Failure {
+    fn from(error: storage::Error) -> Failure {
+        Failure::Storage(Box::new(error))
+    }
+}
+
+impl From<txn::KeyError> for Failure {
+    fn from(error: txn::KeyError) -> Failure {
+        Failure::Key(Box::new(crate::convert_txn::key_error(error)))
+    }
+}
+
+/// The connections to other stores.
+#[derive(Debug, Default)]
+pub(super) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
+
+impl Channels {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<StoreId, Channel>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+type Remote<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
+
+/// A request that the leader of a region executes.
+pub(super) trait LeaderRequest: Sized + Send {
+    type Response: Answer + Send;
+
+    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response>;
+
+    fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response>;
+}
+
+impl LeaderRequest for CheckTxnStatusRequest {
+    type Response = CheckTxnStatusResponse;
+
+    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+        Box::pin(kv.check_txn_status_as_sent(self, TtlRule::Tikv))
+    }
+
+    fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
+        Box::pin(store.kv_check_txn_status(self))
+    }
+}
+
+impl LeaderRequest for CheckSecondaryLocksRequest {
+    type Response = CheckSecondaryLocksResponse;
+
+    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+        Box::pin(kv.check_secondary_locks_as_sent(self))
+    }
+
+    fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
+        Box::pin(store.kv_check_secondary_locks(self))
+    }
+}
+
+/// Only the form that names its keys and one transaction.
+impl LeaderRequest for ResolveLockRequest {
+    type Response = ResolveLockResponse;
+
+    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+        let context = convert::context(self.context.as_ref());
+        let txns = [(TimeStamp(self.start_version), TimeStamp(self.commit_version))].into();
+        let command = ResolveLocks { keys: self.keys, txns };
+        Box::pin(async move { kv.run(&context, command, |_, _| {}).await })
+    }
+
+    fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
+        Box::pin(store.kv_resolve_lock(self))
+    }
+}
+
+impl KvService {
+    /// Sends a request to the leader of the region that contains `keys[0]`. `keys` is sorted and not empty. `build` gets the
+    /// leading keys that are in this region. Returns the response and the number of these keys.
+    pub(super) async fn ask_leader<Q: LeaderRequest>(
+        &self,
+        keys: &[Bytes],
+        build: impl Fn(Context, &[Bytes]) -> Q,
+    ) -> Result<(Q::Response, usize), Failure> {
+        let mut cause = String::new();
+        for attempt in 0..ATTEMPTS {
+            if attempt > 0 {
+                sleep(RETRY_PAUSE).await;
+            }
+            let (context, range, store) = self.locate(&keys[0]).await.map_err(Failure::busy)?;
+            let count = keys.iter().take_while(|key| range.contains(&key::encode(key))).count();
+            let request = build(context, &keys[..count.max(1)]);
+            let response = match store == self.storage().ident().store_id {
+                true => Ok(request.run_here(self).await),
+                false => self.call_store(store, |client| request.send(client)).await,
+            };
+            match response {
+                Ok(response) => match response.region_error() {
+                    None => return Ok((response, count.max(1))),
+                    // The region error's text may name a key that the client must not see.
+                    Some(_) => cause = format!("store {store} returned a region error"),
+                },
+                Err(error) => cause = error,
+            }
+        }
+        Err(Failure::busy(cause))
+    }
+
+    /// Searches all stores for a lock of the transaction `start_ts` that `is_wanted` accepts.
+    ///
+    /// Unreachable stores are skipped, because their regions have replicas on other stores. A lagging replica may report a lock
+    /// that has been resolved since.
+    pub(super) async fn find_lock(
+        &self,
+        start_ts: TimeStamp,
+        is_wanted: impl Fn(&LockInfo) -> bool + Sync,
+    ) -> Result<Option<LockInfo>, Failure> {
+        let stores = self.placement().stores().await.map_err(Failure::busy)?;
+        let mut searches = FuturesUnordered::new();
+        for (store, _) in stores {
+            searches.push(self.find_lock_on(store, start_ts, &is_wanted));
+        }
+        while let Some(found) = searches.next().await {
+            match found {
+                Ok(None) => {}
+                Ok(found) => return Ok(found),
+                Err(error) => tracing::debug!(error, "lock search skipped a store"),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn find_lock_on(
+        &self,
+        store: StoreId,
+        start_ts: TimeStamp,
+        is_wanted: &(impl Fn(&LockInfo) -> bool + Sync),
+    ) -> Result<Option<LockInfo>, String> {
+        let mut start_key = Bytes::new();
+        loop {
+            // The request lists all locks of the store, whichever API version it names.
+            let context = Some(self.context_for(b"x"));
+            let request = PhysicalScanLockRequest {
+                context,
+                max_ts: start_ts.0,
+                start_key,
+                limit: LOCKS_PER_PAGE,
+            };
+            let page = match store == self.storage().ident().store_id {
+                true => self.physical_scan_lock(request).await,
+                false => {
+                    self.call_store(store, |client| Box::pin(client.physical_scan_lock(request)))
+                        .await?
+                }
+            };
+            if !page.error.is_empty() {
+                return Err(page.error);
+            }
+            let found =
+                page.locks.iter().find(|lock| lock.lock_version == start_ts.0 && is_wanted(lock));
+            match (found, page.locks.get(LOCKS_PER_PAGE as usize - 1)) {
+                (None, Some(last)) => start_key = [&last.key[..], &[0]].concat().into(),
+                _ => return Ok(found.cloned()),
+            }
+        }
+    }
+
+    /// Finds the region of a user key. Returns the request context, the region's range and the leader's store.
+    async fn locate(&self, user_key: &[u8]) -> Result<(Context, KeyRange, StoreId), String> {
+        let stored = key::encode(user_key);
+        let local = self.storage().raft().views().at(&stored).filter(|view| view.leads());
+        let (region, leader) = match local {
+            Some(view) => {
+                let (id, store_id) = (view.peer_id.0, self.storage().ident().store_id.0);
+                let peer = metapb::Peer { id, store_id, ..Default::default() };
+                (convert::region_to_proto(&view.region), peer)
+            }
+            None => {
+                let found =
+                    self.placement().region_of(stored).await.map_err(|error| error.message)?;
+                let leader = found.leader.filter(|leader| leader.store_id != 0);
+                found.region.zip(leader).ok_or("its region has no leader")?
+            }
+        };
+        let store = StoreId(leader.store_id);
+        let context = Context {
+            region_id: region.id,
+            region_epoch: region.region_epoch,
+            peer: Some(leader),
+            ..self.context_for(user_key)
+        };
+        Ok((context, KeyRange { start: region.start_key, end: region.end_key }, store))
+    }
+
+    /// A context with the cluster id and the API version that `user_key` needs.
+    fn context_for(&self, user_key: &[u8]) -> Context {
+        let ident = self.storage().ident();
+        let version = match ident.api == ApiMode::V2 && user_key.starts_with(b"x") {
+            true => kvrpcpb::ApiVersion::V2,
+            false => kvrpcpb::ApiVersion::V1,
+        };
+        Context {
+            cluster_id: ident.cluster_id.0,
+            api_version: version.into(),
+            ..Context::default()
+        }
+    }
+
+    async fn call_store<T>(
+        &self,
+        store: StoreId,
+        call: impl for<'a> FnOnce(&'a mut TikvClient<Channel>) -> Remote<'a, T>,
+    ) -> Result<T, String> {
+        let channel = self.channel_to(store).await.map_err(|error| error.message)?;
+        let mut client = TikvClient::new(channel).max_decoding_message_size(usize::MAX);
+        let cause = match timeout(RPC_TIMEOUT, call(&mut client)).await {
+            Ok(Ok(response)) => return Ok(response.into_inner()),
+            Ok(Err(status)) => status.message().to_owned(),
+            Err(_) => format!("no response within {RPC_TIMEOUT:?}"),
+        };
+        // The store may have a new address.
+        self.channels().lock().remove(&store);
+        Err(format!("store {store} is unreachable: {cause}"))
+    }
+
+    async fn channel_to(&self, store: StoreId) -> Result<Channel, PlacementError> {
+        if let Some(channel) = self.channels().lock().get(&store) {
+            return Ok(channel.clone());
+        }
+        let address = self.placement().store_address(store).await?;
+        let way = client::dial::Way::to(&address, RPC_TIMEOUT, self.placement().security())?;
+        Ok(self.channels().lock().entry(store).or_insert_with(|| way.connect_lazy()).clone())
+    }
+}

@@ -1,0 +1,198 @@
+//! Determines the status of a transaction at its primary key, as a well-behaved client would.
+//!
+//! These functions end a transaction only after its TTL has expired at the time `now`, which the caller must not take from a
+//! client on trust.
+
+use proto::kvrpcpb::{
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op, ResolveLockRequest,
+};
+use types::{Bytes, TimeStamp};
+
+use super::{kv::KvService, txn_peers::Failure};
+
+/// The state of a transaction at one key.
+#[derive(Clone, Debug)]
+pub(super) enum Status {
+    /// The transaction committed at this timestamp.
+    Committed(TimeStamp),
+    /// The transaction is rolled back. The action says whether this check did that.
+    RolledBack(Action),
+    /// The key holds the primary lock. The action says whether the reader may ignore the transaction's locks.
+    Live { lock: Box<LockInfo>, action: Action },
+    /// The key holds neither a lock nor a record of the transaction.
+    Missing,
+    /// The key held an expired pessimistic primary lock, which this check removed. That leaves no record.
+    Released,
+    /// The key holds a lock of the transaction that names another primary.
+    NotPrimary(Box<LockInfo>),
+}
+
+impl Status {
+    /// Whether the key has not been prewritten, so that the transaction is still undecided there.
+    pub(super) fn is_unwritten(&self) -> bool {
+        match self {
+            Status::Missing | Status::Released => true,
+            Status::NotPrimary(lock) => is_pessimistic(lock),
+            Status::Committed(_) | Status::RolledBack(_) | Status::Live { .. } => false,
+        }
+    }
+
+    /// Whether `lock`, a pessimistic lock of the transaction, is no longer in use, given this status of its primary.
+    pub(super) fn frees(&self, lock: &LockInfo, now: TimeStamp) -> bool {
+        match self {
+            Status::Live { .. } => false,
+            // The request for the primary lock may still be in flight.
+            Status::Missing => is_expired(lock, now),
+            _ => true,
+        }
+    }
+}
+
+pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
+    lock.lock_type() == Op::PessimisticLock
+}
+
+fn is_expired(lock: &LockInfo, now: TimeStamp) -> bool {
+    TimeStamp(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl) < now.physical_ms()
+}
+
+/// A status request that writes no rollback record for a missing lock and leaves secondary locks alone.
+fn cautious(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnStatusRequest {
+    CheckTxnStatusRequest {
+        primary_key: key.clone(),
+        lock_ts: start_ts.0,
+        current_ts: now.0,
+        verify_is_primary: true,
+        resolving_pessimistic_lock: true,
+        ..CheckTxnStatusRequest::default()
+    }
+}
+
+impl KvService {
+    /// Reads the status at `key` without ending the transaction.
+    pub(super) async fn peek_status(
+        &self,
+        key: &Bytes,
+        start_ts: TimeStamp,
+    ) -> Result<Status, Failure> {
+        self.ask_status(cautious(key, start_ts, TimeStamp::ZERO)).await
+    }
+
+    /// Returns the status at `primary`, and first ends the transaction if its primary lock has expired. A live transaction is
+    /// pushed to commit after `reader_ts`, unless that is zero.
+    pub(super) async fn status_at(
+        &self,
+        primary: &Bytes,
+        start_ts: TimeStamp,
+        reader_ts: TimeStamp,
+        now: TimeStamp,
+    ) -> Result<Status, Failure> {
+        let request = cautious(primary, start_ts, now);
+        match self
+            .ask_status(CheckTxnStatusRequest { caller_start_ts: reader_ts.0, ..request })
+            .await?
+        {
+            Status::Live { lock, .. } if lock.use_async_commit && is_expired(&lock, now) => {
+                self.recover_async_commit(&lock, now).await
+            }
+            status => Ok(status),
+        }
+    }
+
+    /// Like [`status_at`](Self::status_at), for the transaction that holds `lock`. If `lock` is an expired prewrite lock, that
+    /// proves that a missing primary is overdue, and the transaction is rolled back.
+    pub(super) async fn status_of(
+        &self,
+        lock: &LockInfo,
+        reader_ts: TimeStamp,
+        now: TimeStamp,
+    ) -> Result<Status, Failure> {
+        let (primary, start_ts) = (&lock.primary_lock, TimeStamp(lock.lock_version));
+        let status = self.status_at(primary, start_ts, reader_ts, now).await?;
+        if !status.is_unwritten() || is_pessimistic(lock) || !is_expired(lock, now) {
+            return Ok(status);
+        }
+        self.ask_status(CheckTxnStatusRequest {
+            rollback_if_not_exist: true,
+            resolving_pessimistic_lock: false,
+            ..cautious(primary, start_ts, now)
+        })
+        .await
+    }
+
+    /// Decides an expired async-commit transaction from its secondaries, and records the decision at its primary.
+    async fn recover_async_commit(
+        &self,
+        primary: &LockInfo,
+        now: TimeStamp,
+    ) -> Result<Status, Failure> {
+        let start_version = primary.lock_version;
+        let status = cautious(&primary.key, TimeStamp(start_version), now);
+        let mut secondaries = primary.secondaries.clone();
+        secondaries.sort_unstable();
+        secondaries.dedup();
+        let (mut rest, mut commit_version) = (&secondaries[..], primary.min_commit_ts);
+        while !rest.is_empty() {
+            let (found, count) = self
+                .ask_leader(rest, |context, keys| CheckSecondaryLocksRequest {
+                    context: Some(context),
+                    keys: keys.to_vec(),
+                    start_version,
+                })
+                .await?;
+            if let Some(error) = found.error {
+                return Err(Failure::Key(error));
+            }
+            if found.locks.len() < count {
+                // One key is already committed, or can no longer be prewritten.
+                commit_version = found.commit_ts;
+                break;
+            }
+            if found.locks.iter().any(|lock| !lock.use_async_commit) {
+                // The transaction fell back to two-phase commit, so its primary alone decides.
+                return self
+                    .ask_status(CheckTxnStatusRequest { force_sync_commit: true, ..status })
+                    .await;
+            }
+            commit_version =
+                found.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_version, u64::max);
+            rest = &rest[count..];
+        }
+        let (resolved, _) = self
+            .ask_leader(std::slice::from_ref(&primary.key), |context, keys| ResolveLockRequest {
+                context: Some(context),
+                keys: keys.to_vec(),
+                start_version,
+                commit_version,
+                ..ResolveLockRequest::default()
+            })
+            .await?;
+        match resolved.error {
+            Some(error) => Err(Failure::Key(error)),
+            None => self.ask_status(status).await,
+        }
+    }
+
+    async fn ask_status(&self, request: CheckTxnStatusRequest) -> Result<Status, Failure> {
+        let build = |context, _: &[Bytes]| CheckTxnStatusRequest {
+            context: Some(context),
+            ..request.clone()
+        };
+        let (response, _) =
+            self.ask_leader(std::slice::from_ref(&request.primary_key), build).await?;
+        let action = response.action();
+        if let Some(mut error) = response.error {
+            return match error.primary_mismatch.take().and_then(|mismatch| mismatch.lock_info) {
+                Some(lock) => Ok(Status::NotPrimary(lock)),
+                None if error.txn_not_found.is_some() => Ok(Status::Missing),
+                None => Err(Failure::Key(error)),
+            };
+        }
+        Ok(match (response.lock_info, response.commit_version, action) {
+            (Some(lock), ..) => Status::Live { lock, action },
+            (None, 0, Action::TtlExpirePessimisticRollback) => Status::Released,
+            (None, 0, _) => Status::RolledBack(action),
+            (None, commit_version, _) => Status::Committed(TimeStamp(commit_version)),
+        })
+    }
+}
