@@ -141,6 +141,15 @@ impl Expected {
                  empty folder"
             ));
         }
+        if let Some(expected) = self.cluster_id
+            && expected != found.cluster_id
+        {
+            return Some(format!(
+                "belongs to {} of cluster {}, not of cluster {expected}: use the scheduler of cluster {}; if that has \
+                 lost its folder, `tinykv recover scheduler` makes it anew from the stores",
+                found.owner, found.cluster_id, found.cluster_id
+            ));
+        }
         if let Some(expected) = self.api_mode
             && expected != found.api_mode
         {
@@ -150,14 +159,7 @@ impl Expected {
                  changes: set storage.api = \"{mode}\", or choose an empty folder"
             ));
         }
-        match self.cluster_id {
-            Some(expected) if expected != found.cluster_id => Some(format!(
-                "belongs to {} of cluster {}, not of cluster {expected}: use the scheduler of cluster {}; if that has \
-                 lost its folder, `tinykv recover scheduler` makes it anew from the stores",
-                found.owner, found.cluster_id, found.cluster_id
-            )),
-            _ => None,
-        }
+        None
     }
 }
 
@@ -217,7 +219,7 @@ impl LockedDir {
                 path: self.path,
             });
         }
-        self.write_format(&identity)?;
+        write_format(&*self.fs, &self.path, &identity)?;
         Ok(DataDir { path: self.path, identity, _lock: self.lock })
     }
 
@@ -235,17 +237,16 @@ impl LockedDir {
             return Err(mismatch(detail));
         }
         if version < FORMAT_VERSION {
-            self.write_format(&identity)?;
+            write_format(&*self.fs, &self.path, &identity)?;
         }
         Ok(DataDir { path: self.path, identity, _lock: self.lock })
     }
+}
 
-    fn write_format(&self, identity: &Identity) -> Result<()> {
-        let format_path = self.path.join(FORMAT_FILE);
-        self.fs
-            .replace(&format_path, &encode(FORMAT_VERSION, identity))
-            .map_err(|error| failed("write", &format_path, error))
-    }
+fn write_format(fs: &dyn Fs, dir: &Path, identity: &Identity) -> Result<()> {
+    let format_path = dir.join(FORMAT_FILE);
+    fs.replace(&format_path, &encode(FORMAT_VERSION, identity))
+        .map_err(|error| failed("write", &format_path, error))
 }
 
 /// Whose folder `path` is, by its `FORMAT`; `None` without one, or without the folder. Takes no lock and changes nothing.
@@ -276,6 +277,26 @@ impl DataDir {
     /// Whose folder it is.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Compares the directory's identity with what the caller expects.
+    ///
+    /// # Errors
+    /// `Mismatch` with the remedy.
+    pub fn check(&self, expected: &Expected) -> Result<()> {
+        let mismatch = |detail| Err(Error::Mismatch { path: self.path.clone(), detail });
+        expected.refuse(&self.identity).map_or(Ok(()), mismatch)
+    }
+
+    /// Durably replaces the API mode in `FORMAT`. A scheduler does this when the first store has chosen the cluster's mode.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn set_api_mode(&mut self, fs: &dyn Fs, api_mode: ApiMode) -> Result<()> {
+        let identity = Identity { api_mode, ..self.identity };
+        write_format(fs, &self.path, &identity)?;
+        self.identity = identity;
+        Ok(())
     }
 }
 

@@ -10,7 +10,7 @@
 //! - the store does not run a second time, and its data are not older than what it has promised.
 
 use types::{
-    FeatureLevel, Incarnation, Region, Standing, StoreId, marks::mutant, standing::Verdict,
+    ApiMode, FeatureLevel, Incarnation, Region, Standing, StoreId, marks::mutant, standing::Verdict,
 };
 
 use crate::{
@@ -62,6 +62,27 @@ pub enum Joined {
 }
 
 impl Scheduler {
+    /// Whether the API mode may be a placeholder: the cluster is empty and has the default mode.
+    pub fn is_api_mode_open(&self) -> bool {
+        !self.cluster.bootstrapped && self.api_mode() == ApiMode::V1
+    }
+
+    /// The API mode, as a response that waits until the mode is committed.
+    pub fn api_mode_answer(&self) -> Answer<ApiMode> {
+        self.cluster_answer(self.api_mode())
+    }
+
+    /// Makes `wanted` the API mode if the mode is open and no other store has asked first. Returns the cluster's mode.
+    pub fn choose_api_mode(&mut self, wanted: ApiMode) -> Answer<ApiMode> {
+        if self.is_api_mode_open() && !self.cluster.is_v1_reserved {
+            match wanted {
+                ApiMode::V1 => self.cluster.is_v1_reserved = true,
+                other => self.commit(Record::ApiModeChosen(other)),
+            }
+        }
+        self.api_mode_answer()
+    }
+
     /// Gives a store its place, or tells what it newly says of itself. The first store begins the cluster, with `config`
     /// and the feature level that its program knows.
     ///

@@ -101,6 +101,9 @@ pub enum Record {
     },
     /// There is a new keyspace, or an old one has another state.
     KeyspacePut(Keyspace),
+    /// The first store of a cluster that was created without an API mode has chosen one. Snapshots never contain this
+    /// record: they carry the chosen mode in `Created`.
+    ApiModeChosen(ApiMode),
 }
 
 impl Record {
@@ -158,6 +161,9 @@ impl Record {
                 out.u8(18).u64(*id);
             }
             Record::KeyspacePut(keyspace) => put_keyspace(out.u8(19), keyspace),
+            Record::ApiModeChosen(mode) => {
+                out.u8(20).u8(mode.to_byte());
+            }
         }
     }
 
@@ -210,6 +216,9 @@ impl Record {
             }),
             18 => Record::MemberRemoved { id: bytes.u64()? },
             19 => Record::KeyspacePut(get_keyspace(bytes)?),
+            20 => Record::ApiModeChosen(
+                ApiMode::from_byte(bytes.u8()?).ok_or(DecodeError::Invalid("API mode"))?,
+            ),
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }
@@ -325,6 +334,7 @@ mod tests {
                 "01 0000000000000102 02",
             ),
             (Record::Bootstrapped, "02"),
+            (Record::ApiModeChosen(ApiMode::V2), "14 02"),
             (
                 Record::StorePut(store()),
                 "03 0000000000000001 01 ffffffffffffffff 00000003 'h:1' 00000001 '8' 00000001 'g' 00000001 'p' \

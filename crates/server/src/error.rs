@@ -2,7 +2,7 @@
 
 use std::io;
 
-use types::{ApiMode, Code};
+use types::Code;
 
 /// Why a process did not start. Says what failed with its values; the catalogue has cause and remedy.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -11,30 +11,18 @@ pub struct StartError {
     code: Code,
     message: String,
     remedy: Option<String>,
-    cluster_api: Option<ApiMode>,
 }
 
 impl StartError {
     /// A failure of the kind `code`, described by `message`.
     pub fn new(code: Code, message: impl Into<String>) -> StartError {
-        StartError { code, message: message.into(), remedy: None, cluster_api: None }
+        StartError { code, message: message.into(), remedy: None }
     }
 
     /// The same with a remedy of its own instead of the catalogue's.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> StartError {
         self.remedy = Some(remedy.into());
         self
-    }
-
-    /// The same of a store that was started in another API mode than its cluster has.
-    pub(crate) fn in_cluster_of(mut self, api: ApiMode) -> StartError {
-        self.cluster_api = Some(api);
-        self
-    }
-
-    /// The API mode that the cluster has, if the store was refused for another one.
-    pub fn cluster_api(&self) -> Option<ApiMode> {
-        self.cluster_api
     }
 
     /// The row of the catalogue.

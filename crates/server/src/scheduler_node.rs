@@ -21,7 +21,7 @@ use types::{StoreId, limits};
 use crate::{
     Config, StartError, StopCause,
     cluster_metrics::ClusterMetrics,
-    config::{advertised, restore_placement},
+    config::{ApiModeSource, restore_placement},
     http::{self, probes::Probes},
     listen::{self, Protocol},
     members::{self, Forward, MembersService, Own, begin::Newcomer},
@@ -63,7 +63,7 @@ impl SchedulerNode {
         let listener = bind(&config.scheduler.addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let address = match addr {
-            Some(addr) => advertised(&config.scheduler.advertise_addr, addr),
+            Some(addr) => config.scheduler_address(0, addr),
             None => "embedded-scheduler".to_owned(),
         };
         let door = SchedulerDoor::new(Newcomer::new(config));
@@ -72,8 +72,14 @@ impl SchedulerNode {
         }
         let (carrier, queue) = members::carrier();
         let scheduler = open(config, nth, process, &address, carrier).await?;
-        let own = Own::new(scheduler.clone(), address.clone(), process.access.security.clone());
+        let own = Own::new(scheduler.clone(), address.clone(), process);
+        tasks.spawn(members::api_mode::follow(&own, process));
         tasks.spawn(members::carry(queue, own.clone(), process.clone()));
+        tasks.spawn(members::locate::run(
+            own.clone(),
+            members::locate::seeds(config),
+            process.clone(),
+        ));
         tasks.spawn(keep_time(scheduler.clone(), process.clone()));
         tasks.spawn(log_leaders(scheduler.clone(), process.clone()));
         let member = Member {
@@ -87,7 +93,7 @@ impl SchedulerNode {
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
         tasks.spawn(push_orders(pd.clone(), process.clone()));
         tasks.spawn(store_watch::run(scheduler.clone(), process.clone()));
-        let internal = PlacementService::new(scheduler.clone(), pd.clone());
+        let internal = PlacementService::new(scheduler.clone(), pd.clone(), own.clone());
         let majorities = Majorities::new(scheduler.clone(), process);
         tasks.spawn(majorities.clone().run(process.clone()));
         let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
@@ -175,6 +181,7 @@ async fn open(
     config.apply_placement(&mut options.schedule);
     (options.member.name, options.member.address) = (config.node.name.clone(), address.to_owned());
     (options.restore, options.carrier) = (restore_placement, carrier);
+    options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
     options.learns = !config.keeps_nothing();
     let fs: Arc<dyn Fs> = match config.keeps_nothing() {
         true => Arc::new(SimFs::new()),
@@ -187,7 +194,8 @@ async fn open(
     };
     if members::begin::must_begin(config, &*fs, &dir)? {
         let security = &process.access.security;
-        members::begin::begin(config, fs.clone(), &dir, address, security).await?;
+        members::begin::begin(config, fs.clone(), &dir, address, process.api_source, security)
+            .await?;
     }
     let (files, folder) = (fs.clone(), dir.clone());
     let opened = blocking(move || {

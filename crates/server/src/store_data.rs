@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use engine::{
     Engine, Kind,
-    data_dir::{DataDir, Expected, Identity, LockedDir, Owner, Role},
+    data_dir::{self, DataDir, Expected, Identity, LockedDir, Owner, Role},
     raft_log::{self, RaftLog, RaftLogWriter},
 };
 use raftstore::snapshot::Snapshots;
@@ -14,7 +14,7 @@ use types::{Code, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId
 
 use crate::{
     Config, StartError,
-    config::{ByteSize, EngineKind, SyncMode},
+    config::{ApiModeSource, ByteSize, EngineKind, SyncMode},
     disk,
     placement::{ClusterState, Placement},
     server::Process,
@@ -46,7 +46,7 @@ impl StoreData {
         placement: &Placement,
         cluster: &ClusterState,
     ) -> Result<StoreData, StartError> {
-        let path = config.node.data_dir.join(format!("store-{}", nth + 1));
+        let path = store_dir(config, nth);
         let opened = open_engine(config, process, placement, cluster, path.clone()).await?;
         let (engine, ident, dir) = opened;
         let keeps = dir.is_some();
@@ -82,6 +82,48 @@ impl StoreData {
         .await?;
         Ok(StoreData { ident, engine, log, log_writer, snapshots, dir })
     }
+}
+
+fn store_dir(config: &Config, nth: usize) -> PathBuf {
+    config.node.data_dir.join(format!("store-{}", nth + 1))
+}
+
+/// The state of the cluster that store `nth` is about to join. The first store of an empty cluster chooses the API mode here.
+///
+/// # Errors
+/// The scheduler does not respond, or the store was given another API mode than the cluster has.
+pub(crate) async fn agree_on_api_mode(
+    config: &Config,
+    nth: usize,
+    process: &Process,
+    placement: &Placement,
+) -> Result<ClusterState, StartError> {
+    let mut cluster = placement.cluster_state().await?;
+    if !config.keeps_nothing() {
+        let (fs, path) = (process.fs.clone(), store_dir(config, nth));
+        let found =
+            blocking(move || Ok::<_, StartError>(data_dir::look(&*fs, &path).ok().flatten()));
+        if found.await?.is_some_and(|found| found.cluster_id != cluster.cluster_id) {
+            // A store of another cluster must not choose this one's mode. Opening its directory reports the mismatch.
+            return Ok(cluster);
+        }
+    }
+    let wanted = config.storage.api;
+    if cluster.is_api_undecided {
+        (cluster.api, cluster.is_api_undecided) = (placement.choose_api_mode(wanted).await?, false);
+    }
+    let api = cluster.api;
+    if api != wanted && process.api_source != ApiModeSource::Cluster {
+        let message = format!(
+            "the cluster was created with storage.api = \"{api}\", this store is started with \"{wanted}\""
+        );
+        let remedy = format!(
+            "to join this cluster, remove storage.api (or TiKV's storage.api-version and storage.enable-ttl) from the store's \
+             settings; for a {wanted} cluster, start new schedulers with empty data directories and storage.api = \"{wanted}\""
+        );
+        return Err(StartError::new(Code::DataDirMismatch, message).with_remedy(remedy));
+    }
+    Ok(cluster)
 }
 
 /// A size as a length in memory.

@@ -38,7 +38,7 @@ use types::{Bytes, ClusterLevel, Code, KeyRange, Region, RegionId, Seen, StoreId
 
 use crate::{
     Config, StartError, StopCause,
-    config::{Machine, reachable_address},
+    config::{Machine, as_configured, reachable_address},
     deadlocks::DeadlockDetector,
     disk,
     forward::Forwarding,
@@ -65,7 +65,7 @@ use crate::{
         rpc_times::RpcTimes, tikv::TikvService, tinykv::TinyKvService, txn::OnMissing,
         txn_export::TxnExportService,
     },
-    store_data::{StoreData, bytes},
+    store_data::{StoreData, agree_on_api_mode, bytes},
     store_metrics::StoreHealth,
     timer,
     transport::{self, StoreTransport},
@@ -110,14 +110,15 @@ impl StoreNode {
         let addr = local_addr(listener.as_ref())?;
         let status_addr = local_addr(status_listener.as_ref())?;
 
-        let cluster = placement.cluster_state().await?;
-        if cluster.api != config.storage.api {
-            let message = format!(
-                "the cluster was created with storage.api = \"{}\", this store is started with \"{}\"",
-                cluster.api, config.storage.api
-            );
-            let error = StartError::new(Code::DataDirMismatch, message);
-            return Err(error.in_cluster_of(cluster.api));
+        let cluster = agree_on_api_mode(config, nth, process, &placement).await?;
+        let mut config = Arc::clone(config);
+        if config.storage.api != cluster.api {
+            tracing::info!(api = %cluster.api, "the cluster's API mode");
+            Arc::make_mut(&mut config).storage.api = cluster.api;
+        }
+        let config = &config;
+        if let Some(rights) = &process.access.rights {
+            rights.set_api(cluster.api);
         }
         let start_timestamp_s = process.clock.wall().as_secs();
         let data = StoreData::open(config, nth, process, &placement, &cluster).await?;
@@ -128,7 +129,9 @@ impl StoreNode {
                 Some(addr) => reachable_address(config, addr).await,
                 None => format!("embedded-store-{}", ident.store_id),
             },
-            status_address: status_addr.map(|addr| addr.to_string()).unwrap_or_default(),
+            status_address: status_addr
+                .map(|addr| as_configured(&config.server.status_addr, addr))
+                .unwrap_or_default(),
             labels: config.node.labels.clone().into_iter().collect(),
             start_timestamp_s,
         };
@@ -381,7 +384,7 @@ pub(crate) async fn bind(addr: &str) -> Result<Option<TcpListener>, StartError> 
         match listen::bind(addr).await {
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable && looks < LOOKS_MAX => {
                 if looks == 1 {
-                    tracing::warn!(addr, "waiting for an address that this machine does not have");
+                    tracing::warn!(addr, %error, "waiting for an address that this machine does not have");
                 }
                 looks += 1;
                 tokio::time::sleep(PAUSE).await;
@@ -588,7 +591,7 @@ async fn record_seen(storage: Storage, level: ClusterLevel, process: Process) {
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
-        if level.get() < Seen::RECORDED_SINCE {
+        if level.get() < Seen::RECORDED_SINCE || !storage.has_transactions() {
             continue;
         }
         let Some(ts) = storage.ts_to_resolve().await else { continue };

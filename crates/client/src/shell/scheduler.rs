@@ -7,13 +7,14 @@
 //!
 //! Who is asked next is in `search.rs`.
 //!
-//! Invariant: every question names the cluster that answered first. Another one at the same address refuses it.
+//! Invariant: every question names the cluster that answered first. Another one at the same address refuses it, and the
+//! question goes on to the next member.
 
 use std::{
     collections::{HashMap, HashSet},
     future::Future,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -54,11 +55,16 @@ const LOOK_MAX: Duration = Duration::from_millis(200);
 /// How long the list of members is taken for the present one.
 const MEMBERS_FRESH: Duration = Duration::from_secs(5);
 
+/// The time between two requests for an API mode that the first store has yet to choose.
+const API_MODE_POLL: Duration = Duration::from_millis(100);
+
 /// The members of the scheduler of one cluster.
 #[derive(Debug)]
 pub struct Scheduler {
     /// That of the first answer.
     cluster_id: OnceCell<ClusterId>,
+    /// Set once the scheduler has reported an API mode that can no longer change.
+    api_mode: OnceLock<ApiMode>,
     /// How long one member may take for one answer.
     timeout: Duration,
     security: Security,
@@ -240,6 +246,7 @@ macro_rules! own_calls {
 }
 
 own_calls! {
+    choose_api_mode(ChooseApiModeRequest) -> ChooseApiModeResponse: "Sets the API mode of an empty cluster that has none yet.";
     join(JoinRequest) -> JoinResponse: "A store takes its place in the cluster.";
     stay(StayRequest) -> StayResponse: "A store that has its place says so again.";
     get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "The cluster's feature level, and those that stores know.";
@@ -279,7 +286,14 @@ impl Scheduler {
             }
         }
         let members = Mutex::new(members);
-        Ok(Scheduler { cluster_id: OnceCell::new(), timeout, security, members })
+        let (cluster_id, api_mode) = (OnceCell::new(), OnceLock::new());
+        Ok(Scheduler { cluster_id, api_mode, timeout, security, members })
+    }
+
+    /// Limits this client to the cluster `id`, instead of the cluster that responds first.
+    #[must_use]
+    pub fn of_cluster(self, id: ClusterId) -> Scheduler {
+        Scheduler { cluster_id: OnceCell::from(id), ..self }
     }
 
     /// Which cluster it is of: that of the first answer, and 0 before it.
@@ -310,6 +324,11 @@ impl Scheduler {
     /// Whom to ask, best first.
     pub(super) fn in_order(&self) -> Vec<String> {
         self.members().in_order()
+    }
+
+    /// The addresses that the user gave.
+    pub(super) fn given(&self) -> Vec<String> {
+        self.members().given.clone()
     }
 
     /// A connection to a member.
@@ -376,6 +395,9 @@ impl Scheduler {
         }
         while let Some(answer) = asked.next().await {
             let Ok(response) = answer else { continue };
+            if cluster_of(&response) != Ok(self.cluster_id()) {
+                continue;
+            }
             let mut members = self.members();
             members.learn(&response);
             let leader = members.leader.clone();
@@ -404,7 +426,7 @@ impl Scheduler {
                 Ok(Err(status)) if is_elsewhere(&status) => {
                     search.refused(address, dial::reason(&status));
                 }
-                Ok(Err(status)) => return Err(refusal(&status)),
+                Ok(Err(status)) => search.rejected(address, refusal(&status))?,
                 Err(_) => search.fell_silent(address, patience),
             }
         }
@@ -584,13 +606,54 @@ impl Scheduler {
                     let message = format!("the cluster's API mode has number {}", state.api_mode);
                     Error::Scheduler { code: Code::Unsupported, message }
                 })?;
+                if !state.api_mode_undecided {
+                    self.api_mode.get_or_init(|| api_mode);
+                }
                 Ok(ClusterState { api_mode, key_mode: wire::key_mode(state.key_mode) })
             }
             Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
-                Ok(ClusterState { api_mode: ApiMode::V1, key_mode: None })
+                let api_mode = *self.api_mode.get_or_init(|| ApiMode::V1);
+                Ok(ClusterState { api_mode, key_mode: None })
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// The cluster's API mode. `None`: the scheduler has not been asked, or the first store had not chosen a mode yet.
+    pub(super) fn api_mode(&self) -> Option<ApiMode> {
+        self.api_mode.get().copied()
+    }
+
+    /// Waits until the cluster has its final API mode. Returns what is left of `timeout`.
+    ///
+    /// # Errors
+    /// No store has started in that time, or the scheduler rejects the request.
+    pub(super) fn wait_for_api_mode(&self, timeout: Duration) -> Asking<'_, Duration> {
+        Box::pin(async move {
+            let began = Instant::now();
+            let mut cause = None;
+            let polling = async {
+                loop {
+                    cause = Some(Box::new(match self.cluster_state().await {
+                        Ok(_) if self.api_mode().is_some() => return Ok(()),
+                        Ok(_) => Error::Scheduler {
+                            code: Code::NotBootstrapped,
+                            message: "the cluster has no store yet".to_owned(),
+                        },
+                        Err(error) if error.is_retryable() => error,
+                        Err(error) => return Err(error),
+                    }));
+                    tokio::time::sleep(API_MODE_POLL).await;
+                }
+            };
+            match tokio::time::timeout(timeout, polling).await {
+                Ok(decided) => decided.map(|()| timeout.saturating_sub(began.elapsed())),
+                Err(_) => {
+                    let operation = "request".to_owned();
+                    Err(Error::Timeout { operation, after: timeout, cause })
+                }
+            }
+        })
     }
 }
 

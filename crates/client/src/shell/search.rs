@@ -9,6 +9,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
+use types::Code;
 
 use super::scheduler::Scheduler;
 use crate::{Error, Result, error::EndpointFailure};
@@ -40,12 +41,22 @@ pub(super) struct Search<'a> {
     leader: Option<String>,
     /// Those of this round.
     failures: Vec<EndpointFailure>,
+    /// Addresses at which another cluster has responded.
+    foreign: Vec<String>,
 }
 
 impl<'a> Search<'a> {
     pub(super) fn new(scheduler: &'a Scheduler) -> Search<'a> {
-        let (began, failures) = (Instant::now(), Vec::new());
-        Search { scheduler, began, left: None, is_leaderless: false, leader: None, failures }
+        let (began, failures, foreign) = (Instant::now(), Vec::new(), Vec::new());
+        Search {
+            scheduler,
+            began,
+            left: None,
+            is_leaderless: false,
+            leader: None,
+            failures,
+            foreign,
+        }
     }
 
     /// Whom to ask next, and how long to wait for him.
@@ -97,6 +108,23 @@ impl<'a> Search<'a> {
         // Who leads may be asked twice.
         self.failures.retain(|failure| failure.endpoint != endpoint);
         self.failures.push(EndpointFailure { endpoint, reason });
+    }
+
+    /// The server at `endpoint` has rejected the request. If it belongs to another cluster, which may have taken over the old
+    /// address of a member, the search goes on.
+    ///
+    /// # Errors
+    /// `error`, if no other member would respond differently or if all given addresses belong to another cluster.
+    pub(super) fn rejected(&mut self, endpoint: String, error: Error) -> Result<()> {
+        if error.code() != Code::ClusterMismatch {
+            return Err(error);
+        }
+        self.foreign.push(endpoint.clone());
+        if self.scheduler.given().iter().all(|given| self.foreign.contains(given)) {
+            return Err(error);
+        }
+        self.refused(endpoint, error.to_string());
+        Ok(())
     }
 
     /// A member has not answered in time.

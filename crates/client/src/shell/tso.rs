@@ -95,7 +95,7 @@ async fn draw(
                 scheduler.answered(&address).await;
                 return Ok(last);
             }
-            Ok(Err(Refused::Final(error))) => return Err(error),
+            Ok(Err(Refused::Final(error))) => search.rejected(address, error)?,
             // It may have broken long ago, while nobody needed it; that is no reason to fail.
             Ok(Err(Refused::Elsewhere(_))) => {}
             Err(_) => search.fell_silent(address, patience),
@@ -115,7 +115,7 @@ async fn draw(
                 *stream = Some(new);
                 return Ok(last);
             }
-            Ok(Err(Refused::Final(error))) => return Err(error),
+            Ok(Err(Refused::Final(error))) => search.rejected(address, error)?,
             Ok(Err(Refused::Elsewhere(reason))) => search.refused(address, reason),
             Err(_) => search.fell_silent(address, patience),
         }

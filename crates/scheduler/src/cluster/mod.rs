@@ -49,6 +49,9 @@ impl Default for ClusterConfig {
 pub(crate) struct Cluster {
     /// Whether the first store has joined.
     pub(crate) bootstrapped: bool,
+    /// A store has asked for API mode v1 and is about to join. Not recorded: older binaries could not read such a record, and
+    /// the store's mode is checked again when it joins.
+    pub(crate) is_v1_reserved: bool,
     /// What its programs may write.
     pub(crate) level: FeatureLevel,
     pub(crate) config: ClusterConfig,
@@ -173,7 +176,9 @@ impl Cluster {
         let others =
             self.stores.values().map(|known| &known.store).filter(|other| other.id != store.id);
         for other in others.filter(|other| other.state != StoreState::Tombstone) {
-            if other.address != store.address {
+            // Stores may swap addresses, so the previous holder may come back elsewhere, even if it holds no region.
+            let has_moved = known.is_some_and(|known| known.address != store.address);
+            if other.address != store.address || (has_moved && claim == Claim::Proven) {
                 continue;
             }
             // A machine that lost its disk comes back with a new id.

@@ -14,7 +14,7 @@
 
 use raft::{Entry, Message, Ready, Snapshot, SnapshotMeta};
 use types::{
-    Bytes,
+    ApiMode, Bytes,
     limits::{SCHEDULER_ELECTION_TICKS, SCHEDULER_LOG_BYTES_KEPT},
     marks::{mutant, sometimes},
 };
@@ -56,6 +56,15 @@ pub struct Done {
 }
 
 impl Task {
+    /// The API mode of the snapshot that this task writes, if it writes one.
+    pub(crate) fn api_mode(&self) -> Option<ApiMode> {
+        let Task::Replace(state) = self else { return None };
+        match state.records.first() {
+            Some(Record::Created { api_mode, .. }) => Some(*api_mode),
+            _ => None,
+        }
+    }
+
     /// Carries it out; returns when it is durable. The owner then tells the member ([`Replicated::task_done`]).
     ///
     /// # Errors

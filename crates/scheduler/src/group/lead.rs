@@ -21,6 +21,10 @@ impl Replicated {
         if self.settings.learns && !self.known.is_log_proven {
             self.scheduler.learn_from_stores(now);
         }
+        // The leader may have a new address. The last member of a group has no ticks in which it would record that.
+        if self.scheduler.members().contains_key(&self.settings.member.id) {
+            let _ = self.put_member(self.own());
+        }
         self.collect();
     }
 

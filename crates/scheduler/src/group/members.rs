@@ -121,7 +121,7 @@ impl Replicated {
 
     /// This member, as others are to know it. A name stays what it was when they first heard of it: no two are the
     /// same.
-    fn own(&self) -> Member {
+    pub(super) fn own(&self) -> Member {
         let own = &self.settings.member;
         let known = self.scheduler.members().get(&own.id);
         let name = known.map_or(&own.name, |known| &known.name).clone();

@@ -50,7 +50,7 @@ use types::{
 };
 
 use crate::{
-    Answer, Error, Lesson, LogPosition, Now, Result, ScheduleConfig, Scheduler,
+    Answer, Error, Lesson, LogPosition, Now, Record, Result, ScheduleConfig, Scheduler,
     storage::{Batch, GroupLog},
 };
 use disk::{Checkpoint, Reasons, UnderWay, Unwritten};
@@ -218,7 +218,10 @@ impl Replicated {
     /// # Errors
     /// The member has to stop; says why.
     pub fn tick(&mut self, now: Now) -> Result<()> {
-        if self.has_others() && self.ticks.is_due(now.monotonic) {
+        // The last member of a group needs ticks until it is elected. Its campaign at the start fails if its log still has other
+        // members.
+        let needs_ticks = self.has_others() || self.leader().is_none();
+        if needs_ticks && self.ticks.is_due(now.monotonic) {
             self.node.tick();
             self.care_for_members();
         }
@@ -302,7 +305,17 @@ impl Replicated {
 
     /// Collects what the last call has recorded.
     fn collect(&mut self) {
-        self.scheduler.take_outbox().iter().for_each(|record| self.batch.push(record));
+        for record in self.scheduler.take_outbox() {
+            self.batch.push(&record);
+            self.snapshot_after(&record);
+        }
+    }
+
+    /// Replaces the log by a snapshot once the API mode is chosen. Older binaries can read the snapshot but not the record.
+    fn snapshot_after(&mut self, record: &Record) {
+        if matches!(record, Record::ApiModeChosen(_)) {
+            self.shorten_log();
+        }
     }
 
     /// The state, as far as it is committed; of a member that serves, and a little more. What it says of regions may be

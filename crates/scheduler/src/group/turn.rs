@@ -89,6 +89,7 @@ impl Replicated {
                     .follow(&record, now)
                     .map_err(|error| contradiction(error.to_owned()))?;
                 self.hear_of(&record, entry.index);
+                self.snapshot_after(&record);
             }
         }
         self.node.applied(entry.index);

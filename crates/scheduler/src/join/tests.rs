@@ -249,6 +249,18 @@ fn a_machine_with_a_new_disk_is_taken_at_its_old_address_and_filled() {
 }
 
 #[test]
+fn a_store_that_moves_to_the_address_of_an_empty_one_does_not_remove_it() {
+    let mut scheduler = cluster();
+    join(&mut scheduler, joining(2, "b", None)).unwrap();
+    for seconds in [0, 3600] {
+        scheduler.tick(Now { monotonic: Duration::from_secs(seconds), ..Now::default() });
+    }
+    join(&mut scheduler, joining(1, "b", None)).unwrap();
+    join(&mut scheduler, joining(2, "a", None)).unwrap();
+    assert_eq!([state(&scheduler, 1), state(&scheduler, 2)], [StoreState::Up; 2]);
+}
+
+#[test]
 fn a_machine_that_was_started_without_its_disk_stays_when_it_has_it_again() {
     let mut scheduler = cluster();
     let region = region(vec![peer(11, 1)]);

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use super::{Inside, Shared, past};
+use super::{Directory, Inside, Shared, past};
 use crate::{Error, Result, group::Task, storage::Storage};
 
 /// Runs until the scheduler is shut down and everything is written, or until something fails.
-pub(super) fn run(shared: &Shared, storage: Storage) {
-    let cause = match serve(shared, storage) {
+pub(super) fn run(shared: &Shared, storage: Storage, dir: &Directory) {
+    let cause = match serve(shared, storage, dir) {
         Ok(()) => Error::ShutDown,
         Err(error) => error,
     };
@@ -26,11 +26,15 @@ enum Next {
     Stop,
 }
 
-fn serve(shared: &Shared, mut storage: Storage) -> Result<()> {
+fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
     loop {
         match next(shared)? {
             Next::Write(task) => {
+                let api_mode = task.api_mode();
                 let done = task.perform(&mut storage).map_err(poisoned)?;
+                if let Some(api_mode) = api_mode {
+                    dir.follow(api_mode).map_err(poisoned)?;
+                }
                 let mut inside = shared.lock()?;
                 if storage.needs_snapshot() {
                     inside.member.shorten_log();

@@ -39,8 +39,10 @@ pub type Carrier = Arc<dyn Fn(Vec<raft::Message>) + Send + Sync>;
 /// How a scheduler is started.
 #[derive(Clone)]
 pub struct Options {
-    /// Which commands the cluster takes. Fixed by the first start.
+    /// The API mode of a new cluster.
     pub api_mode: ApiMode,
+    /// Whether an existing directory may have another API mode than `api_mode`.
+    pub adopts_api_mode: bool,
     /// Who this member is. Its id is fixed by the first start; not 0, which clients take for "none".
     pub member: Member,
     /// Draws the cluster id at the first start, and then what placement chooses among equals.
@@ -67,6 +69,7 @@ impl Options {
             Member { id: Options::MEMBER_ID, name: "tinykv".to_owned(), address: String::new() };
         Options {
             api_mode,
+            adopts_api_mode: false,
             member,
             rng,
             log_bytes: SCHEDULER_LOG_BYTES,
@@ -114,11 +117,28 @@ pub struct SchedulerHandle {
 struct Inner {
     shared: Arc<Shared>,
     cluster_id: ClusterId,
-    api_mode: ApiMode,
     member_id: u64,
     log_writer: Mutex<Option<JoinHandle<()>>>,
     /// Locked until the log writer is gone.
-    _dir: DataDir,
+    _dir: Arc<Directory>,
+}
+
+/// The member's data directory.
+struct Directory {
+    fs: Arc<dyn Fs>,
+    data_dir: Mutex<DataDir>,
+}
+
+impl Directory {
+    /// Updates `FORMAT` after the state with `api_mode` has become durable. The mode only ever changes from v1 to another one: a
+    /// member that joined after the choice may still be sent a snapshot from before it.
+    fn follow(&self, api_mode: ApiMode) -> engine::Result<()> {
+        let mut data_dir = self.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        match data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
+            true => data_dir.set_api_mode(&*self.fs, api_mode),
+            false => Ok(()),
+        }
+    }
 }
 
 /// What requests and the log writer share.
@@ -130,6 +150,7 @@ struct Shared {
     work: Condvar,
     progress: Progress,
     leadership: watch::Sender<Leadership>,
+    api_mode: watch::Sender<ApiMode>,
 }
 
 struct Inside {
@@ -152,11 +173,12 @@ impl SchedulerHandle {
         mut options: Options,
     ) -> Result<SchedulerHandle> {
         let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
+        let (files, mut was_interrupted) = (Arc::clone(&fs), false);
         let (data_dir, past, storage) = if locked.is_new() && Storage::is_begun(&*fs, dir)? {
             // A creation that was cut short just before its last step, or FORMAT was removed: never begin again over
             // what may be a cluster's ids and timestamps.
             let (past, storage) = recover(fs, dir, options.log_bytes)?;
-            if past.scheduler.api_mode() != options.api_mode {
+            if past.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
                 let (cluster, request) = (past.scheduler.api_mode(), options.api_mode);
                 return Err(Error::ApiModeMismatch { cluster, request });
             }
@@ -176,17 +198,24 @@ impl SchedulerHandle {
             let (data_dir, storage) = create::begin(fs, locked, &scheduler, member_id, log_bytes)?;
             (data_dir, Past { scheduler, group: None }, storage)
         } else {
-            let api_mode = Some(options.api_mode);
-            let expected = Expected { role: Role::Scheduler, cluster_id: None, api_mode };
-            let data_dir = locked.open(&expected)?;
+            let expected = Expected { role: Role::Scheduler, cluster_id: None, api_mode: None };
+            let mut data_dir = locked.open(&expected)?;
             let (past, storage) = recover(fs, data_dir.path(), options.log_bytes)?;
-            let identity = data_dir.identity();
-            if (past.scheduler.cluster_id(), past.scheduler.api_mode())
-                != (identity.cluster_id, identity.api_mode)
-            {
+            let (identity, state) = (*data_dir.identity(), &past.scheduler);
+            // The process may have stopped after the first store chose the mode and before FORMAT was updated.
+            was_interrupted = identity.api_mode == ApiMode::V1 && state.api_mode() != ApiMode::V1;
+            let modes_fit = state.api_mode() == identity.api_mode
+                || was_interrupted
+                || state.is_api_mode_open();
+            if state.cluster_id() != identity.cluster_id || !modes_fit {
                 let detail = "SNAPSHOT is of another cluster than FORMAT".to_owned();
                 return Err(engine::Error::Corrupt { path: dir.to_owned(), detail }.into());
             }
+            if was_interrupted {
+                data_dir.set_api_mode(&*files, state.api_mode())?;
+            }
+            let api_mode = (!options.adopts_api_mode).then_some(options.api_mode);
+            data_dir.check(&Expected { api_mode, ..expected })?;
             (data_dir, past, storage)
         };
         let member_id = match data_dir.identity().owner {
@@ -194,17 +223,24 @@ impl SchedulerHandle {
             Owner::Store { .. } => options.member.id,
         };
         let shared = Arc::new(Shared::new(clock, past, &options, member_id)?);
-        let for_writer = Arc::clone(&shared);
+        if was_interrupted {
+            shared.input(|member, _| {
+                member.shorten_log();
+                Ok(())
+            });
+        }
+        let cluster_id = data_dir.identity().cluster_id;
+        let directory = Arc::new(Directory { fs: files, data_dir: Mutex::new(data_dir) });
+        let (for_writer, written) = (Arc::clone(&shared), Arc::clone(&directory));
         let log_writer =
-            task::spawn("scheduler-log", move || log_writer::run(&for_writer, storage));
+            task::spawn("scheduler-log", move || log_writer::run(&for_writer, storage, &written));
         let log_writer = log_writer.map_err(|error| engine::Error::Io {
             operation: "start of a thread",
             path: dir.to_owned(),
             source: Arc::new(error),
         })?;
-        let (cluster_id, api_mode) = (data_dir.identity().cluster_id, options.api_mode);
         let log_writer = Mutex::new(Some(log_writer));
-        let inner = Inner { shared, cluster_id, api_mode, member_id, log_writer, _dir: data_dir };
+        let inner = Inner { shared, cluster_id, member_id, log_writer, _dir: directory };
         Ok(SchedulerHandle { inner: Arc::new(inner) })
     }
 
@@ -213,9 +249,14 @@ impl SchedulerHandle {
         self.inner.cluster_id
     }
 
-    /// Which commands the cluster takes. Never changes.
+    /// Which commands the cluster takes, as far as this member knows. Never changes once the cluster has a store.
     pub fn api_mode(&self) -> ApiMode {
-        self.inner.api_mode
+        *self.inner.shared.api_mode.borrow()
+    }
+
+    /// The API mode, now and when the first store chooses another one ([`Scheduler::choose_api_mode`]).
+    pub fn api_modes(&self) -> watch::Receiver<ApiMode> {
+        self.inner.shared.api_mode.subscribe()
     }
 
     /// The id of this member. Never changes.
@@ -450,7 +491,7 @@ impl Shared {
     fn new(clock: Arc<dyn Clock>, past: Past, options: &Options, member_id: u64) -> Result<Shared> {
         let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
         let member = Replicated::new(past, options.settings(member_id), now)?;
-        let position = member.committed();
+        let (position, api_mode) = (member.committed(), member.state().api_mode());
         let shared = Shared {
             clock,
             carrier: Arc::clone(&options.carrier),
@@ -458,6 +499,7 @@ impl Shared {
             work: Condvar::new(),
             progress: Progress::new(position),
             leadership: watch::Sender::default(),
+            api_mode: watch::Sender::new(api_mode),
         };
         shared.let_go(shared.lock()?);
         Ok(shared)
@@ -546,6 +588,8 @@ impl Shared {
         };
         let leadership = Leadership { serves, leader, is_located };
         self.leadership.send_if_modified(|said| std::mem::replace(said, leadership) != leadership);
+        let api_mode = member.state().api_mode();
+        self.api_mode.send_if_modified(|known| std::mem::replace(known, api_mode) != api_mode);
         if member.has_task() || member.is_over() {
             self.work.notify_one();
         }
@@ -568,7 +612,9 @@ impl fmt::Debug for Inner {
         write!(
             f,
             "Scheduler(cluster {}, {}, member {})",
-            self.cluster_id, self.api_mode, self.member_id
+            self.cluster_id,
+            *self.shared.api_mode.borrow(),
+            self.member_id
         )
     }
 }

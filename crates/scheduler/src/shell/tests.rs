@@ -14,7 +14,7 @@ use runtime::sim::{SimClock, SimFs};
 use types::{KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
 use super::*;
-use crate::{ClusterConfig, Instruction, RegionInfo, Store, StoreFilter, StoreStats};
+use crate::{ClusterConfig, Instruction, Record, RegionInfo, Store, StoreFilter, StoreStats};
 
 const START: Duration = Duration::from_secs(1_000_000);
 
@@ -324,6 +324,34 @@ fn the_folder_has_one_user_and_one_api_mode() {
         "{mismatch}"
     );
     world.open();
+}
+
+#[test]
+fn a_chosen_api_mode_reaches_snapshot_and_format_even_after_an_interruption() {
+    let world = World::new();
+    let adopting = || Options { adopts_api_mode: true, ..options() };
+    let handle = world.open_with(adopting()).unwrap();
+    let (dir, format) = (Path::new("/data/scheduler"), Path::new("/data/scheduler/FORMAT"));
+    let before = world.fs.read(format).unwrap().unwrap();
+    for wanted in [ApiMode::V2, ApiMode::V1, ApiMode::V1Ttl] {
+        assert_eq!(handle.run_blocking(|s, _| Ok(s.choose_api_mode(wanted))).unwrap(), ApiMode::V2);
+    }
+    drop(handle);
+    // Older binaries can open this directory: it has no record that they do not know.
+    let found =
+        Storage::open(Arc::new(world.fs.clone()), dir, SCHEDULER_LOG_BYTES).unwrap().records;
+    assert!(matches!(found[0], Record::Created { api_mode: ApiMode::V2, .. }), "{found:?}");
+    assert!(!found.contains(&Record::ApiModeChosen(ApiMode::V2)), "{found:?}");
+    let after = world.fs.read(format).unwrap().unwrap();
+    assert_ne!(before, after);
+
+    for options in [adopting(), Options::new(ApiMode::V2, Rng::new(1))] {
+        world.fs.replace(format, &before).unwrap();
+        assert_eq!(world.open_with(options).unwrap().api_mode(), ApiMode::V2);
+        assert_eq!(world.fs.read(format).unwrap().unwrap(), after);
+    }
+    let mismatch = world.open_with(options()).unwrap_err();
+    assert!(mismatch.to_string().contains("set storage.api = \"v2\""), "{mismatch}");
 }
 
 #[test]

@@ -624,6 +624,7 @@ fn draw_record(record: &Record) -> String {
         Record::MemberPut(member) => format!("{member:?}"),
         Record::MemberRemoved { id } => format!("member {id} removed"),
         Record::KeyspacePut(keyspace) => format!("{keyspace:?}"),
+        Record::ApiModeChosen(mode) => format!("API mode {mode}"),
     }
 }
 

@@ -18,8 +18,8 @@ use tls::Security;
 use tonic::{Request, Response, Status};
 use types::{ApiMode, ClusterId, Code};
 
-use super::DIAL_TIMEOUT;
-use crate::{Config, StartError, convert, store_node::blocking};
+use super::{DIAL_TIMEOUT, locate::with_resolved};
+use crate::{Config, StartError, config::ApiModeSource, convert, store_node::blocking};
 
 /// The time between two looks at others that are not there yet.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -77,6 +77,7 @@ pub(crate) async fn begin(
     fs: Arc<dyn Fs>,
     dir: &Path,
     address: &str,
+    api_source: ApiModeSource,
     security: &Security,
 ) -> Result<(), StartError> {
     let mut known = config.scheduler.join.clone();
@@ -86,8 +87,8 @@ pub(crate) async fn begin(
             Found::Cluster(members) => known = members,
         }
     }
-    let api_mode = config.storage.api;
-    let (cluster_id, member_id) = join(config, &known, address, api_mode, security).await?;
+    let (cluster_id, member_id, api_mode) =
+        join(config, &known, address, api_source, security).await?;
     let dir = dir.to_owned();
     blocking(move || scheduler::create_joining(fs, &dir, cluster_id, api_mode, member_id)).await?;
     tracing::info!(member = member_id, %cluster_id, "this scheduler was taken in");
@@ -162,17 +163,18 @@ async fn join(
     config: &Config,
     known: &[String],
     address: &str,
-    api_mode: ApiMode,
+    api_source: ApiModeSource,
     security: &Security,
-) -> Result<(ClusterId, u64), StartError> {
+) -> Result<(ClusterId, u64, ApiMode), StartError> {
     // Only a name that somebody has chosen must be the member's own.
     let name = match config.node.name == Config::default().node.name {
         true => String::new(),
         false => config.node.name.clone(),
     };
-    let (mut said, mut known_for) = (None, 0);
+    let (mut said, mut known_for, mut api_mode) = (None, 0, config.storage.api);
     loop {
         // Anew each time: a name may lead elsewhere by now.
+        let known = with_resolved(known).await;
         let members =
             Scheduler::with_security(known, TIMEOUT, security.clone()).map_err(refused)?;
         let taken = members.take_in(TakeInRequest {
@@ -182,7 +184,7 @@ async fn join(
             api_mode: convert::api_mode_to_proto(api_mode).into(),
         });
         match taken.await {
-            Ok(taken) => return Ok((members.cluster_id(), taken.member_id)),
+            Ok(taken) => return Ok((members.cluster_id(), taken.member_id, api_mode)),
             Err(error) if is_passing(error.code()) => {
                 let why = error.to_string();
                 if said.as_ref() != Some(&why) {
@@ -192,6 +194,16 @@ async fn join(
             }
             Err(error) if error.code() == Code::MemberKnown && known_for < ASKED_WHILE_KNOWN => {
                 known_for += 1;
+            }
+            Err(error) if error.code() == Code::ApiVersionMismatch => {
+                if api_source != ApiModeSource::Cluster {
+                    let remedy = "remove storage.api from this scheduler's settings: it then adopts the cluster's mode";
+                    return Err(refused(error).with_remedy(remedy));
+                }
+                // If this fails, the next attempt is rejected too and asks again.
+                if let Ok(state) = members.get_cluster_state().await {
+                    api_mode = convert::api_mode(state.api_mode).ok_or_else(|| refused(error))?;
+                }
             }
             Err(error) => return Err(refused(error)),
         }

@@ -10,9 +10,11 @@
 //! large, has a connection for itself. Streams begin with the names of the cluster and of both members; nothing comes
 //! through that was meant for somebody else, and whoever was removed is told so.
 
+pub(crate) mod api_mode;
 pub(crate) mod begin;
 pub(crate) mod copies;
 mod forward;
+pub(crate) mod locate;
 mod receive;
 mod send;
 
@@ -26,6 +28,8 @@ use proto::internal::MemberHello;
 use scheduler::{Carrier, SchedulerHandle};
 use tls::Security;
 use tokio::sync::mpsc;
+
+use crate::{config::ApiModeSource, server::Process};
 
 pub(crate) use forward::Forward;
 pub(crate) use receive::MembersService;
@@ -65,11 +69,24 @@ pub(crate) struct Own {
     security: Security,
     /// Where members have said that they are. One that has just joined knows no other way to the leader.
     heard: Arc<Mutex<BTreeMap<u64, String>>>,
+    /// Members that could not be reached since the last search (`locate.rs`).
+    unreachable: Arc<Mutex<BTreeSet<u64>>>,
+    api_source: ApiModeSource,
+    /// Members that do not accept the first store's API mode (`api_mode.rs`).
+    requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Own {
-    pub(crate) fn new(scheduler: SchedulerHandle, address: String, security: Security) -> Own {
-        Own { scheduler, address, security, heard: Arc::default() }
+    pub(crate) fn new(scheduler: SchedulerHandle, address: String, process: &Process) -> Own {
+        Own {
+            scheduler,
+            address,
+            security: process.access.security.clone(),
+            heard: Arc::default(),
+            unreachable: Arc::default(),
+            api_source: process.api_source,
+            requiring_api_mode: Arc::default(),
+        }
     }
 
     fn hello(&self, to: u64) -> MemberHello {
@@ -79,6 +96,7 @@ impl Own {
             from: self.scheduler.member_id(),
             to,
             address: self.address.clone(),
+            adopts_api_mode: self.api_source == ApiModeSource::Cluster,
         }
     }
 
@@ -121,12 +139,22 @@ impl Own {
     }
 
     /// A member was not where it had said. If the group does not know better, it may be there again soon.
-    fn forget(&self, member: u64) {
+    fn forget(&self, member: u64, address: &str) {
         let is_known =
             |core: &scheduler::group::Replicated| core.state().members().contains_key(&member);
         if self.scheduler.look(is_known).unwrap_or_default() {
-            self.heard().remove(&member);
+            // A newer address may have arrived while the old one was being dialled.
+            self.heard().retain(|id, heard| (*id, heard.as_str()) != (member, address));
         }
+    }
+
+    /// Notes that a member could not be reached, so that the next search looks for it.
+    fn mark_unreachable(&self, member: u64) {
+        self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).insert(member);
+    }
+
+    fn take_unreachable(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.unreachable.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {

@@ -32,7 +32,7 @@ impl MembersService {
     }
 
     /// Whether a stream is between members of this cluster, and for this one.
-    fn greet(&self, hello: Option<MemberHello>) -> Result<(), Status> {
+    fn greet(&self, hello: Option<MemberHello>) -> Result<MemberHello, Status> {
         let hello =
             hello.ok_or_else(|| Status::invalid_argument("a stream begins with a hello"))?;
         let scheduler = &self.own.scheduler;
@@ -49,8 +49,9 @@ impl MembersService {
             return refuse(format!("{gone} [{}]", gone.code()));
         }
         self.own.hear(hello.from, &hello.address);
+        self.own.hear_api_source(&hello);
         scheduler.hear_of_address(hello.from, &hello.address);
-        Ok(())
+        Ok(hello)
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
@@ -64,11 +65,18 @@ impl MembersService {
     }
 
     async fn take_messages(&self, mut batches: BoxStream<MemberBatch>) -> Result<(), Status> {
-        let mut is_first = true;
+        let mut sender = None;
+        let mut leadership = self.own.scheduler.leadership();
         while let Some(batch) = batches.next().await {
             let MemberBatch { hello, messages } = batch?;
-            if std::mem::take(&mut is_first) {
-                self.greet(hello)?;
+            let sender = match &sender {
+                Some(sender) => sender,
+                None => sender.insert(self.greet(hello)?),
+            };
+            // Only a leader records addresses, and the stream may be older than this member's election.
+            if leadership.has_changed().unwrap_or_default() && leadership.borrow_and_update().serves
+            {
+                self.own.scheduler.hear_of_address(sender.from, &sender.address);
             }
             for message in messages {
                 let message = wire::raft_from_wire(message).map_err(invalid)?;
@@ -140,8 +148,13 @@ impl Members for MembersService {
         });
         let learners = learners.map_err(status)?;
         let member_id = self.own.scheduler.member_id();
-        let answer =
-            IntroduceResponse { cluster_id, learners, member_id, ..IntroduceResponse::default() };
+        let answer = IntroduceResponse {
+            cluster_id,
+            learners,
+            member_id,
+            member_addresses: self.own.addresses(),
+            ..IntroduceResponse::default()
+        };
         Ok(Response::new(answer))
     }
 
@@ -152,8 +165,12 @@ impl Members for MembersService {
         let TakeInRequest { cluster_id, name, address, api_mode } = request.into_inner();
         self.check_cluster(cluster_id)?;
         let scheduler = &self.own.scheduler;
-        let mode = scheduler.api_mode();
-        if convert::api_mode(api_mode) != Some(mode) {
+        let (wanted, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
+        // A new member that was given a mode decides like a first store.
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != mode) {
+            mode = self.own.choose_api_mode(wanted).await.map_err(status)?;
+        }
+        if wanted != Some(mode) {
             return Err(Status::unknown(format!(
                 "the cluster has storage.api = \"{mode}\", and so must each of its schedulers [{}]",
                 Code::ApiVersionMismatch

@@ -92,7 +92,7 @@ impl Streams {
             let hello = MemberBatch { hello: Some(own.hello(to)), messages: Vec::new() };
             let greeted = async { dial(&own, to).await?.messages(stream::iter([hello])).await };
             if let Err(status) = greeted.await {
-                note(&process, to, &status);
+                note(&own, &process, to, &status);
             }
         });
     }
@@ -107,7 +107,7 @@ impl Streams {
                 let sent =
                     sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long")));
                 if let Err(status) = &sent {
-                    note(&process, to, status);
+                    note(&own, &process, to, status);
                 }
                 own.scheduler.state_sent(to, sent.is_ok());
             });
@@ -119,7 +119,7 @@ impl Streams {
             let (own, process) = (self.own.clone(), self.process.clone());
             let task = self.tasks.spawn(async move {
                 let ended = speak(&own, to, waiting).await;
-                note(&process, to, &ended);
+                note(&own, &process, to, &ended);
                 own.scheduler.unreachable(to);
             });
             self.outlets.insert(to, Outlet { messages, task });
@@ -154,7 +154,7 @@ async fn dial(own: &Own, to: u64) -> Result<MembersClient<Channel>, Status> {
         endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL)
     });
     let channel = way.connect().await.map_err(|error| {
-        own.forget(to);
+        own.forget(to, &address);
         unavailable(dial::innermost(&error))
     })?;
     Ok(MembersClient::new(channel))
@@ -194,7 +194,8 @@ fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Sen
 }
 
 /// Says why a member was not reached. If it refuses this one, which was removed, the process is stopped.
-fn note(process: &Process, member: u64, status: &Status) {
+fn note(own: &Own, process: &Process, member: u64, status: &Status) {
+    own.mark_unreachable(member);
     let refusal = client::scheduler::refusal(status);
     if refusal.code() == Code::MemberGone {
         process.stop(StopCause { code: Code::MemberGone, message: refusal.to_string() });

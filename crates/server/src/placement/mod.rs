@@ -78,6 +78,8 @@ impl From<Status> for PlacementError {
 pub(crate) struct ClusterState {
     pub(crate) cluster_id: ClusterId,
     pub(crate) api: ApiMode,
+    /// `api` is a placeholder until the first store chooses a mode.
+    pub(crate) is_api_undecided: bool,
     pub(crate) key_mode: Option<KeyMode>,
     pub(crate) level: FeatureLevel,
 }
@@ -174,7 +176,9 @@ impl Placement {
             return Ok(Placement::Remote(Arc::clone(others)));
         }
         let (addresses, security) = (local.own.addresses(), local.pd.security().clone());
-        let others = Arc::new(Scheduler::with_security(addresses, TIMEOUT, security)?);
+        // After a move, another cluster may be using a member's old address.
+        let others = Scheduler::with_security(addresses, TIMEOUT, security)?;
+        let others = Arc::new(others.of_cluster(local.cluster_id));
         Ok(Placement::Remote(Arc::clone(local.others.get_or_init(|| others))))
     }
 
@@ -187,15 +191,30 @@ impl Placement {
             }
             Placement::Remote(scheduler) => scheduler.get_cluster_state().await?,
         };
-        let api = convert::api_mode(state.api_mode).ok_or_else(|| {
-            PlacementError::new(
-                Code::ApiVersionMismatch,
-                "the cluster has an API mode that this version does not know",
-            )
-        })?;
+        let (api, is_api_undecided) = (api_mode(state.api_mode)?, state.api_mode_undecided);
         let key_mode = convert::key_mode(state.key_mode);
         let level = FeatureLevel::from_wire(state.feature_level);
-        Ok(ClusterState { cluster_id: ClusterId(state.cluster_id), api, key_mode, level })
+        Ok(ClusterState {
+            cluster_id: ClusterId(state.cluster_id),
+            api,
+            is_api_undecided,
+            key_mode,
+            level,
+        })
+    }
+
+    /// Asks for `wanted` as the API mode of an empty cluster. Returns the cluster's mode.
+    pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode> {
+        let wanted = convert::api_mode_to_proto(wanted).into();
+        let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted };
+        let response = match &self.way()? {
+            Placement::Local(local) => {
+                request.cluster_id = local.cluster_id.0;
+                local.internal.choose_api_mode(Request::new(request)).await?.into_inner()
+            }
+            Placement::Remote(scheduler) => scheduler.choose_api_mode(request).await?,
+        };
+        api_mode(response.decided)
     }
 
     /// Whether the cluster has a store already.
@@ -297,6 +316,22 @@ impl Placement {
         let (region_id, need_buckets) = (id.0, false);
         let request = pdpb::GetRegionByIdRequest { header: None, region_id, need_buckets };
         Ok(ask!(self.get_region_by_id(request)))
+    }
+
+    /// The region that contains `stored_key` and its leader, as the scheduler knows them.
+    pub(crate) async fn region_of(
+        &self,
+        stored_key: types::Bytes,
+    ) -> Result<pdpb::GetRegionResponse> {
+        let request = pdpb::GetRegionRequest { region_key: stored_key, ..Default::default() };
+        Ok(ask!(self.get_region(request)))
+    }
+
+    /// The id and address of every store that is not a tombstone.
+    pub(crate) async fn stores(&self) -> Result<Vec<(StoreId, String)>> {
+        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
+        let stores = ask!(self.get_all_stores(request)).stores;
+        Ok(stores.into_iter().map(|store| (StoreId(store.id), store.address)).collect())
     }
 
     /// The store that leads the region with the first key, as the scheduler knows it.
@@ -419,6 +454,15 @@ impl Placement {
             )
         })
     }
+}
+
+fn api_mode(mode: i32) -> Result<ApiMode> {
+    convert::api_mode(mode).ok_or_else(|| {
+        PlacementError::new(
+            Code::ApiVersionMismatch,
+            "the cluster has an API mode that this version does not know",
+        )
+    })
 }
 
 impl Addresses for Placement {

@@ -15,10 +15,15 @@ use runtime::Rng;
 use storage::identity;
 use tokio::sync::Notify;
 use tonic::Request;
-use types::{ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, Standing, limits};
+use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, Standing, limits};
 
 use super::{ClusterState, Placement, Result, StoreMeta, store_to_proto};
 use crate::{StartError, StopCause, convert, listen, server::Process, store_node::blocking, timer};
+
+/// How often a store registers while the scheduler cannot resolve its host name, and the time between two attempts. The wait is
+/// bounded because the name may be mistyped.
+const RESOLVE_ATTEMPTS: u32 = 30;
+const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A store's place.
 #[derive(Debug)]
@@ -26,6 +31,7 @@ pub(crate) struct Place {
     placement: Placement,
     engine: Arc<dyn Engine>,
     store: StoreMeta,
+    api: ApiMode,
     /// What the store answers when it is called back.
     start: u64,
     level: ClusterLevel,
@@ -54,6 +60,7 @@ impl Place {
             placement: placement.clone(),
             engine: Arc::clone(engine),
             store: store.clone(),
+            api: cluster.api,
             start,
             level: ClusterLevel::new(cluster.level),
             standing: identity::load_standing(&**engine)?,
@@ -67,8 +74,20 @@ impl Place {
         }
         let first_regions = if had_place { Vec::new() } else { first_regions(&**engine, log)? };
         place.begin_incarnation().await?;
-        place.join(first_regions).await?;
-        Ok(place)
+        // The DNS record of a new machine may appear after its processes have started.
+        let mut attempt = 1;
+        loop {
+            match place.join(first_regions.clone()).await {
+                Err(error) if is_unresolved(&error) && attempt < RESOLVE_ATTEMPTS => {
+                    if attempt == 1 {
+                        tracing::warn!(code = %error.code(), "waiting for this store's host name to resolve: {error}");
+                    }
+                    attempt += 1;
+                    tokio::time::sleep(RESOLVE_PAUSE).await;
+                }
+                joined => return joined.map(|()| place),
+            }
+        }
     }
 
     /// The cluster's level, as it is heard of.
@@ -125,6 +144,7 @@ impl Place {
                 knows_level: FeatureLevel::NEWEST.0,
                 start: self.start,
                 standing: self.standing.as_ref().map(convert::standing_to_proto),
+                api_mode: Some(convert::api_mode_to_proto(self.api).into()),
             };
             match self.placement.join(request).await {
                 Ok(answer) if answer.must_forget_regions && !first_regions.is_empty() => {
@@ -210,6 +230,12 @@ impl Place {
         self.standing = Some(standing);
         Ok(())
     }
+}
+
+/// Whether the scheduler could not dial the store because its host name does not resolve. The standard library reports every
+/// resolver failure with this text and has no error kind for it.
+fn is_unresolved(error: &StartError) -> bool {
+    error.code() == Code::StoreNotReached && error.to_string().contains("failed to lookup address")
 }
 
 /// The regions that a store has made for a new cluster. One with a log has been served: a scheduler that has lost its data may

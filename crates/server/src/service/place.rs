@@ -11,7 +11,7 @@ use types::{FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
 
 use super::{
     pd::{check_address, status, store_from_proto},
-    placement::PlacementService,
+    placement::{PlacementService, known_api_mode},
 };
 use crate::convert;
 
@@ -28,6 +28,13 @@ impl PlacementService {
             return Err(Status::invalid_argument("the store is missing"));
         };
         check_address(&store)?;
+        if let Some(request) = request.api_mode.map(known_api_mode).transpose()? {
+            // The store has asked before, but a reservation of v1 does not survive a change of leader.
+            let cluster = self.own.choose_api_mode(request).await.map_err(status)?;
+            if cluster != request {
+                return Err(status(Error::ApiModeMismatch { cluster, request }));
+            }
+        }
         let store = store_from_proto(store);
         let found = self.call_back(store.id, &store.address, request.start).await?;
         if let There::Nobody(why) = &found.there {

@@ -7,23 +7,29 @@ use proto::internal::{
 };
 use scheduler::{Error, SchedulerHandle};
 use tonic::{Request, Response, Status};
-use types::FeatureLevel;
-use types::StoreId;
+use types::{ApiMode, FeatureLevel, StoreId};
 
 use super::pd::{PdService, status};
-use crate::convert;
+use crate::{convert, members::Own};
 
 /// The service of a scheduler.
 #[derive(Clone, Debug)]
 pub(crate) struct PlacementService {
     pub(super) scheduler: SchedulerHandle,
     pub(super) pd: PdService,
+    pub(super) own: Own,
 }
 
 impl PlacementService {
-    pub(crate) fn new(scheduler: SchedulerHandle, pd: PdService) -> PlacementService {
-        PlacementService { scheduler, pd }
+    pub(crate) fn new(scheduler: SchedulerHandle, pd: PdService, own: Own) -> PlacementService {
+        PlacementService { scheduler, pd, own }
     }
+}
+
+/// The API mode in a request.
+pub(super) fn known_api_mode(mode: i32) -> Result<ApiMode, Status> {
+    let unknown = || Status::invalid_argument(format!("unknown API mode {mode}"));
+    convert::api_mode(mode).ok_or_else(unknown)
 }
 
 impl Placement for PlacementService {
@@ -36,23 +42,36 @@ impl Placement for PlacementService {
             self.pd.check_cluster(wanted)?;
         }
         let state = self.scheduler.run(|scheduler, _| {
-            let key_mode = scheduler.key_mode()?;
-            Ok(scheduler::Answer {
-                value: (key_mode.value, scheduler.level()),
-                after: key_mode.after,
-            })
+            let (key_mode, level) = match scheduler.key_mode() {
+                Ok(key_mode) => (key_mode.value, scheduler.level()),
+                // Before the first store there is nothing to latch.
+                Err(Error::NotBootstrapped) => (None, FeatureLevel::FIRST),
+                Err(error) => return Err(error),
+            };
+            // The key mode and the level rest on the same position of the log as the API mode.
+            let scheduler::Answer { value: api_mode, after } = scheduler.api_mode_answer();
+            let value = (api_mode, scheduler.is_api_mode_open(), key_mode, level);
+            Ok(scheduler::Answer { value, after })
         });
-        let (key_mode, level) = match state.await {
-            // Before the first store there is nothing to latch.
-            Err(Error::NotBootstrapped) => (None, FeatureLevel::FIRST),
-            state => state.map_err(status)?,
-        };
+        let (api_mode, is_open, key_mode, level) = state.await.map_err(status)?;
         Ok(Response::new(GetClusterStateResponse {
             cluster_id: self.pd.cluster_id().0,
-            api_mode: convert::api_mode_to_proto(self.scheduler.api_mode()).into(),
+            api_mode: convert::api_mode_to_proto(api_mode).into(),
             key_mode: convert::key_mode_to_proto(key_mode).into(),
             feature_level: level.0,
+            api_mode_undecided: is_open,
         }))
+    }
+
+    async fn choose_api_mode(
+        &self,
+        request: Request<internal::ChooseApiModeRequest>,
+    ) -> Result<Response<internal::ChooseApiModeResponse>, Status> {
+        let request = request.into_inner();
+        self.pd.check_cluster(request.cluster_id)?;
+        let decided = self.own.choose_api_mode(known_api_mode(request.wanted)?).await;
+        let decided = convert::api_mode_to_proto(decided.map_err(status)?).into();
+        Ok(Response::new(internal::ChooseApiModeResponse { decided }))
     }
 
     async fn latch_key_mode(

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test says no")]
 
+mod api_mode;
 mod common;
 mod connections;
 mod coprocessor;
@@ -11,6 +12,7 @@ mod gc_state;
 mod lock_waits;
 mod members;
 mod members_of_pd;
+mod moves;
 mod order;
 mod pd;
 mod pd_http;
@@ -18,6 +20,7 @@ mod place;
 mod placement;
 mod raw;
 mod reads;
+mod resolved_ts;
 mod restored;
 mod rights;
 mod sql;

@@ -21,7 +21,7 @@ use runtime::{Clock, real::RealClock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use server::{
     Config, Ready, Roles, Server, StartError,
-    config::{Loaded, LogFormat, Origin, Problem, advertised},
+    config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured},
     logging,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -158,16 +158,10 @@ async fn serve(
     }
 }
 
-/// Starts the servers. A new store takes over the API mode of its cluster, if nobody has set one.
+/// Starts the servers. They adopt the API mode of their cluster unless one was set.
 async fn start(launch: &Launch) -> Result<Server, StartError> {
-    let mut config = launch.loaded.config.clone();
-    let error = match Server::start(config.clone(), launch.roles).await {
-        Err(error) if launch.loaded.origin("storage.api") == Origin::Default => error,
-        started => return started,
-    };
-    config.storage.api = error.cluster_api().ok_or(error)?;
-    tracing::info!(api = %config.storage.api, "the cluster's API mode");
-    Server::start(config, launch.roles).await
+    let Launch { loaded, roles, .. } = launch;
+    Server::start_with(loaded.config.clone(), *roles, loaded.api_source()).await
 }
 
 /// A failed start for people: a taken port says who has it, and which flag moves ours.
@@ -292,17 +286,17 @@ pub(super) struct Addresses {
 
 impl Addresses {
     fn new(config: &Config, ready: &Ready) -> Addresses {
-        let dial = |setting: &str, bound: SocketAddr| advertised(setting, bound);
+        let scheduler = |(nth, bound): (usize, &SocketAddr)| config.scheduler_address(nth, *bound);
+        let status = |bound| advertised(&as_configured(&config.server.status_addr, bound), bound);
         let schedulers: Vec<String> = match &ready.schedulers[..] {
             [] => config.scheduler.endpoints.clone(),
-            [only] => vec![dial(&config.scheduler.advertise_addr, *only)],
-            several => several.iter().map(|bound| dial("", *bound)).collect(),
+            own => own.iter().enumerate().map(scheduler).collect(),
         };
         Addresses {
             scheduler: schedulers.first().cloned(),
             schedulers,
             stores: ready.store_addresses.clone(),
-            status: ready.statuses.iter().copied().map(|bound| dial("", bound)).collect(),
+            status: ready.statuses.iter().copied().map(status).collect(),
         }
     }
 
@@ -449,6 +443,8 @@ impl std::fmt::Display for Banner<'_> {
         }
         let endpoint = match self.addresses.scheduler.as_deref() {
             None | Some("127.0.0.1:2379") => String::new(),
+            // A shell would take the brackets of an IPv6 address for a pattern.
+            Some(other) if other.starts_with('[') => format!(" -e '{other}'"),
             Some(other) => format!(" -e {other}"),
         };
         writeln!(

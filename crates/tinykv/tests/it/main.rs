@@ -2,9 +2,12 @@
 //! shell starts.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod addresses;
+mod api_mode;
 mod backup;
 mod backup_coverage;
 mod backup_kills;
+mod backup_restore;
 mod cli_data;
 mod cli_text;
 mod crash;

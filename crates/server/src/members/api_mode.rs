@@ -1,0 +1,79 @@
+//! Lets the first store of an empty cluster choose the API mode, as with TiKV, if no scheduler was given one.
+//!
+//! A scheduler without `storage.api` begins with v1 as a placeholder. A new store asks for its own mode before it creates its data
+//! directory, so a store that loses a race is rejected with nothing on disk.
+
+use std::{
+    collections::BTreeSet,
+    sync::{MutexGuard, PoisonError},
+};
+
+use proto::internal::MemberHello;
+use scheduler::Error;
+use types::ApiMode;
+
+use super::Own;
+use crate::{config::ApiModeSource, listen, server::Process};
+
+impl Own {
+    /// Whether the members let a store choose the API mode. A member that was given a mode does not, nor does an older binary.
+    /// Every running member has a stream to the leader, so the leader knows this from their hellos.
+    fn may_choose_api_mode(&self) -> bool {
+        let mut requiring = self.requiring_api_mode().clone();
+        let _ = self.scheduler.look(|core| requiring.retain(|id| !core.has_left(*id)));
+        self.api_source == ApiModeSource::Cluster && requiring.is_empty()
+    }
+
+    /// Notes whether the sender of `hello` accepts the first store's API mode.
+    pub(super) fn hear_api_source(&self, hello: &MemberHello) {
+        match hello.adopts_api_mode {
+            true => self.requiring_api_mode().remove(&hello.from),
+            false => self.requiring_api_mode().insert(hello.from),
+        };
+    }
+
+    fn requiring_api_mode(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.requiring_api_mode.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes `wanted` the cluster's API mode if the mode is still open. Returns the cluster's mode.
+    ///
+    /// # Errors
+    /// This member does not lead, or has stopped.
+    pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode, Error> {
+        let may_choose = self.may_choose_api_mode();
+        let chosen = self.scheduler.run(move |scheduler, _| match may_choose {
+            true => Ok(scheduler.choose_api_mode(wanted)),
+            false => Ok(scheduler.api_mode_answer()),
+        });
+        chosen.await
+    }
+}
+
+/// Applies the cluster's API mode to the roles' key prefixes, now and when the first store chooses one.
+pub(crate) fn follow(own: &Own, process: &Process) -> impl Future<Output = ()> + use<> {
+    let (mut modes, source) = (own.scheduler.api_modes(), own.api_source);
+    let rights = process.access.rights.clone();
+    let apply = move |mode| rights.iter().for_each(|rights| rights.set_api(mode));
+    apply(*modes.borrow_and_update());
+    let draining = listen::until_draining(process.phase());
+    let following = async move {
+        while modes.changed().await.is_ok() {
+            let api = *modes.borrow_and_update();
+            apply(api);
+            match source {
+                ApiModeSource::Cluster => tracing::info!(%api, "the cluster has a new API mode"),
+                ApiModeSource::Setting => tracing::warn!(
+                    %api,
+                    "the first store chose the API mode while this scheduler was away: change or remove its storage.api"
+                ),
+            }
+        }
+    };
+    async move {
+        tokio::select! {
+            () = following => {}
+            () = draining => {}
+        }
+    }
+}

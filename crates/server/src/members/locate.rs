@@ -1,0 +1,111 @@
+//! Finds members whose addresses have changed.
+//!
+//! The member list is replicated state, so a group cannot update it without a quorum. After a majority has moved, every
+//! recorded address is wrong. A member that cannot reach another one therefore asks all addresses that it knows who is there:
+//! those in its settings, the recorded ones, and those that other members report.
+//!
+//! An address is only a route. Raft identifies members by id, and the receiver of each stream checks the cluster id and the
+//! member id again (`receive.rs`). A wrong address can delay messages, but it cannot deliver them to the wrong member.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{DIAL_TIMEOUT, Own, begin::introduce};
+use crate::{Config, listen, server::Process};
+
+/// The time between two searches while the group has no leader.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The time between two searches while the group has a leader. The unreachable member is usually just down.
+const PAUSE_WITH_LEADER: Duration = Duration::from_secs(5);
+
+/// How long the group may have no leader before the log names the unreachable members.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// The scheduler addresses in the settings.
+pub(crate) fn seeds(config: &Config) -> Vec<String> {
+    let scheduler = &config.scheduler;
+    let mut seeds = [&scheduler.initial_cluster[..], &scheduler.join].concat();
+    // The default endpoint says nothing about this cluster.
+    if scheduler.endpoints != Config::default().scheduler.endpoints {
+        seeds.extend_from_slice(&scheduler.endpoints);
+    }
+    seeds
+}
+
+/// Searches for unreachable members until the process drains.
+pub(crate) async fn run(own: Own, seeds: Vec<String>, process: Process) {
+    tokio::select! {
+        () = watch(&own, &seeds) => {}
+        () = listen::until_draining(process.phase()) => {}
+    }
+}
+
+async fn watch(own: &Own, seeds: &[String]) {
+    let mut leadership = own.scheduler.leadership();
+    let mut warn_at = Some(Instant::now() + WARN_AFTER);
+    loop {
+        sleep(PAUSE).await;
+        let mut missing = own.take_unreachable();
+        let has_leader = leadership.borrow().leader.is_some();
+        if !missing.is_empty() || !has_leader {
+            search(own, seeds, &mut missing).await;
+        }
+        if has_leader {
+            let leaderless = leadership.wait_for(|leadership| leadership.leader.is_none());
+            let _ = timeout(PAUSE_WITH_LEADER, leaderless).await;
+            warn_at = Some(Instant::now() + WARN_AFTER);
+        } else if !missing.is_empty() && warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            let describe = |id| format!("{id} at {}", own.address_of(id).unwrap_or_default());
+            let members = Vec::from_iter(missing.into_iter().map(describe)).join(", ");
+            tracing::warn!(
+                members,
+                "no scheduler leader, and these members are unreachable: start them, or, if their addresses have changed, \
+                 restart this scheduler with the new addresses in scheduler.initial-cluster or scheduler.join"
+            );
+        }
+    }
+}
+
+/// Asks every known address who is there. Updates the routes to the `missing` members that respond, and removes them from the
+/// set.
+async fn search(own: &Own, seeds: &[String], missing: &mut BTreeSet<u64>) {
+    let ask = async |address: String| {
+        let response = introduce(&address, &own.security).await;
+        (address, response)
+    };
+    let mut asked = BTreeSet::from([own.address.clone()]);
+    let mut candidates = [own.addresses(), with_resolved(seeds).await].concat();
+    let mut pending = FuturesUnordered::new();
+    loop {
+        pending.extend(candidates.drain(..).filter(|new| asked.insert(new.clone())).map(&ask));
+        let Some((address, response)) = pending.next().await else { return };
+        let Some(response) = response else { continue };
+        let member = response.member_id;
+        if response.cluster_id != own.scheduler.cluster_id().0
+            || [0, own.scheduler.member_id()].contains(&member)
+        {
+            continue;
+        }
+        let known = own.address_of(member);
+        if (missing.remove(&member) || known.is_none()) && known.as_ref() != Some(&address) {
+            tracing::info!(member, address, "found a scheduler member at a new address");
+            own.hear(member, &address);
+        }
+        candidates = response.member_addresses;
+    }
+}
+
+/// `addresses`, followed by the IP addresses of each host name that has several. Such a name may stand for all schedulers, and a
+/// connection to the name reaches only one of them.
+pub(super) async fn with_resolved(addresses: &[String]) -> Vec<String> {
+    let lookups = addresses.iter().map(async |address| {
+        let found = timeout(DIAL_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;
+        let found = found.into_iter().flatten().flatten();
+        Some(BTreeSet::from_iter(found)).filter(|found| 1 < found.len())
+    });
+    let resolved = futures_util::future::join_all(lookups).await.into_iter().flatten().flatten();
+    addresses.iter().cloned().chain(resolved.map(|addr| addr.to_string())).collect()
+}

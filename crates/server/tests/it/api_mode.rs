@@ -1,0 +1,126 @@
+//! The first store of an empty cluster chooses the API mode if no scheduler was given one.
+
+use client::{Client, KeyLayout, Options};
+use engine::data_dir;
+use futures_util::future::join_all;
+use runtime::real::RealFs;
+use server::{Config, Roles, Server, StartError, config::ApiModeSource};
+use types::{ApiMode, Code};
+
+use crate::moves::{SCHEDULER, STORE, Site, settled, stop};
+
+/// Starts a node with `api` as its `storage.api`, or without that setting.
+async fn start(
+    mut config: Config,
+    roles: Roles,
+    api: Option<ApiMode>,
+) -> Result<Server, StartError> {
+    config.storage.api = api.unwrap_or(ApiMode::V1);
+    let source = if api.is_some() { ApiModeSource::Setting } else { ApiModeSource::Cluster };
+    Server::start_with(config, roles, source).await
+}
+
+/// Starts one scheduler for each of `modes`, on machines 1, 2 and so on.
+async fn schedulers(site: &Site, modes: &[Option<ApiMode>]) -> Vec<Server> {
+    let hosts = &[1, 2, 3][..modes.len()];
+    let started = hosts.iter().zip(modes).map(|(&host, &api)| {
+        let mut config = site.config(host.into(), host);
+        config.scheduler.initial_cluster = site.addresses(hosts);
+        start(config, SCHEDULER, api)
+    });
+    let servers: Vec<Server> = join_all(started).await.into_iter().map(Result::unwrap).collect();
+    settled(&servers).await;
+    servers
+}
+
+async fn store(site: &Site, host: u8, api: Option<ApiMode>) -> Result<Server, StartError> {
+    let mut config = site.config(host.into(), host);
+    config.scheduler.endpoints = site.addresses(&[1]);
+    start(config, STORE, api).await
+}
+
+fn mode_of(store: &Server) -> ApiMode {
+    store.storage().unwrap().ident().api
+}
+
+async fn client(site: &Site) -> Client {
+    Client::connect(site.addresses(&[1]), Options::default()).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_store_decides_and_restarts_keep_its_choice() {
+    for (port, api) in [(2411, ApiMode::V1), (2412, ApiMode::V1Ttl), (2413, ApiMode::V2)] {
+        let site = Site::new(port);
+        stop(schedulers(&site, &[None]).await).await;
+        let scheduler = schedulers(&site, &[None]).await;
+        let first = store(&site, 11, Some(api)).await.unwrap();
+        stop(scheduler).await;
+
+        let _scheduler = schedulers(&site, &[None]).await;
+        assert_eq!(client(&site).await.cluster_state().await.unwrap().api_mode, api);
+        let other = if api == ApiMode::V2 { ApiMode::V1 } else { ApiMode::V2 };
+        let rejected = store(&site, 12, Some(other)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
+        // The advice works, with the same data directory.
+        assert!(rejected.remedy().contains("remove storage.api"), "{}", rejected.remedy());
+        let second = store(&site, 12, None).await.unwrap();
+        assert_eq!([mode_of(&first), mode_of(&second)], [api; 2]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_schedulers_and_an_early_client_learn_the_choice() {
+    let site = Site::new(2414);
+    let members = schedulers(&site, &[None; 3]).await;
+    let early = client(&site).await;
+    let raw = early.raw();
+    let (put, first) = tokio::join!(raw.put("key", "value"), store(&site, 11, Some(ApiMode::V2)));
+    let _first = first.unwrap();
+    put.unwrap();
+    assert_eq!(early.layout(), KeyLayout::RawV2 { keyspace: 0 });
+
+    for node in 1..=3 {
+        let dir = site.config(node, 1).node.data_dir.join("scheduler");
+        while data_dir::look(&RealFs::new(), &dir).unwrap().unwrap().api_mode != ApiMode::V2 {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    }
+    stop(members).await;
+    let _members = schedulers(&site, &[None, Some(ApiMode::V2), None]).await;
+    assert_eq!(client(&site).await.raw().get("key").await.unwrap().unwrap(), "value");
+
+    let mut config = site.config(4, 4);
+    config.scheduler.join = site.addresses(&[1]);
+    let rejected = start(config.clone(), SCHEDULER, Some(ApiMode::V1)).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::ApiVersionMismatch, "{rejected}");
+    config.scheduler.addr = site.address(5);
+    assert_eq!(mode_of(&start(config, Roles::ALL, None).await.unwrap()), ApiMode::V2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mode_that_any_scheduler_was_given_holds() {
+    let (v1, v2) = (Some(ApiMode::V1), Some(ApiMode::V2));
+    let cases: [(u16, &[_], _); 3] =
+        [(2415, &[v1], v1), (2416, &[None, None, v1], v1), (2417, &[None, v2, None], v2)];
+    let checks = cases.map(async |(port, modes, given)| {
+        let site = Site::new(port);
+        let _members = schedulers(&site, modes).await;
+        let rejected = store(&site, 11, Some(ApiMode::V1Ttl)).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
+        assert_eq!(Some(mode_of(&store(&site, 12, None).await.unwrap())), given);
+    });
+    join_all(checks).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_first_stores_with_different_modes_one_joins() {
+    let site = Site::new(2418);
+    let _scheduler = schedulers(&site, &[None]).await;
+    let started =
+        tokio::join!(store(&site, 11, Some(ApiMode::V1)), store(&site, 12, Some(ApiMode::V2)));
+    let ((Ok(joined), Err(rejected)) | (Err(rejected), Ok(joined))) = started else {
+        panic!("not exactly one store has joined");
+    };
+    assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
+    assert_eq!(client(&site).await.cluster_state().await.unwrap().api_mode, mode_of(&joined));
+}

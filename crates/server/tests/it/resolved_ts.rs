@@ -1,0 +1,38 @@
+//! The minimum resolved timestamp of clusters that have never seen a transaction.
+
+use std::time::Duration;
+
+use client::{Client, Options};
+use server::Server;
+use types::{ApiMode, Cf};
+
+use crate::common::{cluster_with, http};
+
+/// Waits until the minimum resolved timestamp has passed a new timestamp.
+async fn advances(server: &Server, client: &Client) {
+    let now = client.timestamp().await.unwrap().0;
+    loop {
+        let path = "/pd/api/v1/min-resolved-ts?scope=cluster";
+        let (_, body) = http(server.ready().scheduler, "GET", path, "").await;
+        let body: serde_json::Value = serde_json::from_str(&body).unwrap();
+        if (now..u64::MAX).contains(&body["min_resolved_ts"].as_u64().unwrap()) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn it_advances_in_an_empty_cluster_and_over_raw_data() {
+    for (api, cf) in [(ApiMode::V1, Cf::Lock), (ApiMode::V1Ttl, Cf::Default)] {
+        let often = Duration::from_millis(10);
+        let server =
+            cluster_with(api, |config| config.resolved_ts.advance_ts_interval = often).await;
+        let endpoint = server.ready().scheduler.unwrap().to_string();
+        let client = Client::connect([endpoint], Options::default()).await.unwrap();
+        advances(&server, &client).await;
+        assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
+        client.raw().with_cf(cf).put("key", "not a lock").await.unwrap();
+        advances(&server, &client).await;
+    }
+}

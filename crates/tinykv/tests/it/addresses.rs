@@ -1,0 +1,112 @@
+//! IPv6 literals, host names and changed addresses, in the flags and the output of real processes.
+#![cfg(all(feature = "cli", target_os = "linux"))]
+
+use std::{path::Path, thread};
+
+use serde_json::Value;
+
+use crate::{
+    processes::{Running, TINYKV, output},
+    schedulers::own_host,
+};
+
+const STORE: &str = env!("CARGO_BIN_EXE_tinykv-server");
+const SCHEDULER: &str = env!("CARGO_BIN_EXE_tinyscheduler-server");
+
+/// Starts a program in its own directory below `root`.
+pub(crate) fn start(program: &str, root: &Path, name: &str, args: &str) -> (Running, Value) {
+    let dir = root.join(name);
+    std::fs::create_dir_all(&dir).unwrap();
+    Running::start(program, &dir, &Vec::from_iter(args.split_whitespace()))
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub(crate) fn run(root: &Path, args: &str) -> String {
+    let (code, stdout, stderr) = output(TINYKV, root, &Vec::from_iter(args.split_whitespace()));
+    assert_eq!(code, 0, "{args}: {stdout}{stderr}");
+    stdout
+}
+
+/// Issues a node certificate for `hosts`, and returns the flags that use it.
+pub(crate) fn certificates(root: &Path, hosts: &[String]) -> String {
+    run(root, "cert ca --dir tls");
+    run(
+        root,
+        &format!("cert issue --dir tls --name node --role peer --host {}", hosts.join(" --host ")),
+    );
+    let dir = root.join("tls");
+    format!("--ca {0}/ca.pem --cert {0}/node.pem --key {0}/node-key.pem", dir.display())
+}
+
+/// Runs two schedulers and a store on `host`, with TLS, and checks that the cluster knows them under that host.
+fn cluster_on(host: &str) {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let tls = certificates(root, &[host.trim_matches(['[', ']']).to_owned()]);
+    let node =
+        |name, args: &str| start(TINYKV, root, name, &format!("start --memory {tls} {args}"));
+    let scheduler = format!("--roles scheduler --scheduler-addr {host}:0");
+    let (_first, ready) = node("first", &scheduler);
+    let first = ready["scheduler"].as_str().unwrap();
+    let (_second, ready) = node("second", &format!("{scheduler} --join {first}"));
+    let both = format!("{first},https://{}", ready["scheduler"].as_str().unwrap());
+    let store = format!("--roles store --addr {host}:0 --status-addr {host}:0 -e {both}");
+    let (_store, ready) = node("store", &store);
+    for list in ["schedulers", "stores", "status"] {
+        assert!(ready[list][0].as_str().unwrap().starts_with(&format!("{host}:")), "{ready}");
+    }
+    run(root, &format!("put key value {tls} -e {both}"));
+    assert_eq!(run(root, &format!("get key {tls} --config scheduler.endpoints={both}")), "value\n");
+    for (command, rows) in [("scheduler", 2), ("stores", 1)] {
+        let listed = run(root, &format!("{command} {tls} -e {first}"));
+        assert_eq!(listed.matches(&format!("{host}:")).count(), rows, "{listed}");
+    }
+}
+
+#[test]
+fn a_cluster_runs_on_ipv6() {
+    cluster_on("[::1]");
+}
+
+#[test]
+fn a_cluster_keeps_its_host_names() {
+    cluster_on("localhost");
+}
+
+#[test]
+fn the_course_programs_take_ipv6() {
+    let root = tempfile::tempdir().unwrap();
+    let (_scheduler, ready) = start(SCHEDULER, root.path(), "pd", "-client-urls http://[::1]:0");
+    let endpoint = ready["scheduler"].as_str().unwrap();
+    let (_store, ready) =
+        start(STORE, root.path(), "kv", &format!("-scheduler {endpoint} -addr [::1]:0"));
+    assert!(ready["stores"][0].as_str().unwrap().starts_with("[::1]:"), "{ready}");
+    run(root.path(), &format!("put key value -e {endpoint}"));
+}
+
+#[test]
+fn an_encrypted_cluster_moves_to_new_addresses() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let hosts: Vec<String> = (241..=246).map(own_host).collect();
+    let tls = certificates(root, &hosts);
+    let roles = format!("--config security.roles-path={}/tls/roles.toml", root.display());
+    for (hosts, command, expected) in
+        [(&hosts[..3], "put key value", ""), (&hosts[3..], "get key", "value\n")]
+    {
+        let all = Vec::from_iter(hosts.iter().map(|host| format!("{host}:2379"))).join(",");
+        let node = |(nth, host): (usize, &String)| {
+            let own =
+                format!("--scheduler-addr {host}:2379 --addr {host}:0 --status-addr {host}:0");
+            let args = format!("start --data data {tls} {roles} {own} --initial-cluster {all}");
+            move || start(TINYKV, root, &nth.to_string(), &args).0
+        };
+        let nodes: Vec<Running> = thread::scope(|scope| {
+            let started: Vec<_> = hosts.iter().enumerate().map(|n| scope.spawn(node(n))).collect();
+            started.into_iter().map(|node| node.join().unwrap()).collect()
+        });
+        let printed = run(root, &format!("{command} {tls} -e {all} --timeout 60s"));
+        assert!(printed.ends_with(expected), "{printed}");
+        drop(nodes);
+    }
+}
