@@ -650,6 +650,7 @@ impl Scheduler {
             // Nobody is told.
             Record::ClockFollowed(_) => {}
             Record::Created { .. }
+            | Record::ApiModeChosen(_)
             | Record::Bootstrapped
             | Record::StorePut(_)
             | Record::StoreForgotten { .. }
@@ -669,6 +670,10 @@ impl Scheduler {
     fn apply(&mut self, record: &Record) -> Result<(), &'static str> {
         match record {
             Record::Created { .. } => return Err("the cluster is created twice"),
+            Record::ApiModeChosen(_) if self.cluster.bootstrapped => {
+                return Err("the API mode changes after the first store has joined");
+            }
+            Record::ApiModeChosen(mode) => self.api_mode = *mode,
             Record::Bootstrapped => self.cluster.bootstrapped = true,
             Record::StorePut(store) if self.cluster.forgotten.contains(&store.id) => {
                 return Err("a store comes back that was forgotten");

@@ -179,6 +179,16 @@ impl Caller {
         rights.check(self.0.name.as_deref(), role).map_err(|why| self.refuse(why))
     }
 
+    /// The common name in the caller's certificate.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.0.name.as_deref()
+    }
+
+    /// Whether the caller has `role`. Unlike [`check`](Caller::check), this logs nothing.
+    pub(crate) fn has_role(&self, role: Role) -> bool {
+        self.0.rights.as_ref().is_none_or(|rights| rights.has_role(self.name(), role))
+    }
+
     /// The keys that it may touch. `None`: all.
     pub(crate) fn space(&self) -> Option<Space> {
         self.0.rights.as_ref()?.space(self.0.name.as_deref()?)
@@ -190,7 +200,8 @@ impl Caller {
         self.refuse(format!("{name} may touch only {space} [{}]", Code::RoleMissing))
     }
 
-    fn refuse(&self, why: String) -> Status {
+    /// Logs the rejection and returns PERMISSION_DENIED.
+    pub(crate) fn refuse(&self, why: String) -> Status {
         let Known { name, from, refused, .. } = &*self.0;
         refused.record(*from, name.as_deref(), &why);
         Status::permission_denied(why)

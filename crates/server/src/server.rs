@@ -13,7 +13,7 @@ use crate::{
     Config, StartError, StopCause,
     aside::Aside,
     certificates,
-    config::Machine,
+    config::{ApiModeSource, Machine},
     entrance::{Access, Entrance},
     listen::Phase,
     memory_quota::MemoryQuota,
@@ -78,6 +78,7 @@ pub(crate) struct Process {
     pub(crate) aside: Aside,
     /// Memory of answers. Several stores of a process share it: each alone could not answer what one store of its size can.
     pub(crate) answers: MemoryQuota,
+    pub(crate) api_source: ApiModeSource,
 }
 
 impl Process {
@@ -90,6 +91,7 @@ impl Process {
             stopped: watch::Sender::new(None),
             aside: Aside::default(),
             answers: MemoryQuota::new(0),
+            api_source: ApiModeSource::Setting,
         }
     }
 
@@ -150,6 +152,18 @@ impl Server {
     ///
     /// The future is boxed, here and in [`Server::shutdown`]: whoever awaits it would compile the start of a store again.
     pub fn start(config: Config, roles: Roles) -> BoxFuture<'static, Result<Server, StartError>> {
+        Server::start_with(config, roles, ApiModeSource::Setting)
+    }
+
+    /// Like [`Server::start`], but `api_source` says whether `storage.api` is required or only a default.
+    ///
+    /// # Errors
+    /// The same as [`Server::start`].
+    pub fn start_with(
+        config: Config,
+        roles: Roles,
+        api_source: ApiModeSource,
+    ) -> BoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
             check_data_dir(&config)?;
             let config = Arc::new(config);
@@ -160,7 +174,7 @@ impl Server {
             let has_tls = access.security.has_tls();
             let mut waiting = None;
             loop {
-                match Server::start_parts(&config, roles, &access).await {
+                match Server::start_parts(&config, roles, api_source, &access).await {
                     Err(error) if !roles.scheduler && waiting::may_pass(&error, has_tls) => {
                         let begin = || Waiting::begin(Arc::new(RealClock::new()));
                         let waiting = waiting.get_or_insert_with(begin);
@@ -179,11 +193,12 @@ impl Server {
     async fn start_parts(
         config: &Arc<Config>,
         roles: Roles,
+        api_source: ApiModeSource,
         access: &Access,
     ) -> Result<Server, StartError> {
         let aside = Aside::new(config.server.threads(Machine::processors()));
         let answers = MemoryQuota::new(bytes(config.answer_memory()));
-        let process = Process { aside, answers, ..Process::new(access.clone()) };
+        let process = Process { aside, answers, api_source, ..Process::new(access.clone()) };
         let mut tasks = JoinSet::new();
         let mut schedulers = Vec::new();
         if roles.scheduler {

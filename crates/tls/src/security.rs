@@ -188,8 +188,26 @@ impl Security {
     }
 }
 
+/// Connects to the first of a host's addresses that accepts.
 async fn dial(address: &str) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
+    /// The head start of each address. An address that drops packets must not use up the caller's timeout.
+    const HEAD_START: Duration = Duration::from_millis(250);
+    let mut addresses = tokio::net::lookup_host(address).await?;
+    let mut attempts = tokio::task::JoinSet::new();
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
+    let stream = loop {
+        if let Some(address) = addresses.next() {
+            attempts.spawn(TcpStream::connect(address));
+        }
+        match timeout(HEAD_START, attempts.join_next()).await {
+            Ok(Some(attempt)) => match attempt? {
+                Ok(stream) => break stream,
+                Err(error) => failure = error,
+            },
+            Ok(None) => return Err(failure),
+            Err(_) => {}
+        }
+    };
     // Small requests must not wait for more of them.
     let _ = stream.set_nodelay(true);
     Ok(stream)

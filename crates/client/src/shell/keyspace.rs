@@ -1,5 +1,7 @@
 //! Selects the keys that a client addresses, and lists and creates keyspaces.
 
+use std::time::Duration;
+
 use proto::keyspacepb::{
     self, get_all_keyspaces_request::StartKeyspace, keyspace_client::KeyspaceClient, keyspace_meta,
     update_keyspace_state_request,
@@ -57,12 +59,26 @@ impl Scope {
 }
 
 impl Client {
+    pub(super) fn scope(&self) -> Scope {
+        self.scope.or_else(|| self.inner.scheduler.api_mode().map(Scope::of)).unwrap_or(Scope::V1)
+    }
+
+    /// Waits for the first store if it has yet to choose the API mode. Returns what is left of `timeout`.
+    pub(super) async fn wait_for_scope(&self, timeout: Duration) -> Result<Duration> {
+        let scheduler = &self.inner.scheduler;
+        match self.scope.is_some() || scheduler.api_mode().is_some() {
+            true => Ok(timeout),
+            false => scheduler.wait_for_api_mode(timeout).await,
+        }
+    }
+
     /// A client for the keyspace `name`. It shares connections and routes with this client.
     ///
     /// # Errors
     /// The cluster's API mode is not v2, or the keyspace does not exist or is not enabled.
     pub async fn with_keyspace(&self, name: &str) -> Result<Client> {
-        if self.scope == Scope::V1 {
+        self.wait_for_scope(self.inner.call.timeout).await?;
+        if self.scope() == Scope::V1 {
             let message = format!("cannot use keyspace {name}: keyspaces need API mode v2");
             return Err(Error::refused(Code::ApiVersionMismatch, message));
         }
@@ -74,7 +90,7 @@ impl Client {
         });
         let problem = match loaded.await?.keyspace.map(keyspace).transpose()? {
             Some(Keyspace { id, state: KeyspaceState::Enabled, .. }) => {
-                return Ok(Client { scope: Scope::Keyspace(id), ..self.clone() });
+                return Ok(Client { scope: Some(Scope::Keyspace(id)), ..self.clone() });
             }
             Some(Keyspace { state, .. }) => format!("is {state:?}").to_lowercase(),
             None => "does not exist".to_owned(),
@@ -88,8 +104,8 @@ impl Client {
     /// modes keys have no prefix, and the result is a clone.
     #[must_use]
     pub fn with_full_keys(&self) -> Client {
-        let scope = if self.scope == Scope::V1 { Scope::V1 } else { Scope::FullKeys };
-        Client { scope, ..self.clone() }
+        let scope = if self.scope() == Scope::V1 { Scope::V1 } else { Scope::FullKeys };
+        Client { scope: Some(scope), ..self.clone() }
     }
 
     /// All keyspaces by id, including `DEFAULT`.

@@ -123,7 +123,8 @@ pub struct ClusterState {
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
-    scope: Scope,
+    /// `None`: the default scope of the cluster's API mode, which was not decided yet when the client connected.
+    scope: Option<Scope>,
 }
 
 #[derive(Debug)]
@@ -167,8 +168,8 @@ impl Client {
         let scheduler = Arc::new(scheduler);
         scheduler.meet().await?;
         let api_mode = match options.api_mode {
-            Some(mode) => mode,
-            None => scheduler.cluster_state().await?.api_mode,
+            Some(mode) => Some(mode),
+            None => scheduler.cluster_state().await.map(|_| scheduler.api_mode())?,
         };
         let inner = Inner {
             timestamps: TimestampOracle::new(Arc::clone(&scheduler)),
@@ -185,7 +186,7 @@ impl Client {
             calls: AtomicU64::new(0),
             epoch: Instant::now(),
         };
-        Ok(Client { inner: Arc::new(inner), scope: Scope::of(api_mode) })
+        Ok(Client { inner: Arc::new(inner), scope: api_mode.map(Scope::of) })
     }
 
     /// Which cluster this is.
@@ -198,9 +199,10 @@ impl Client {
         self.inner.scheduler.security()
     }
 
-    /// The layout of raw keys.
+    /// The layout of raw keys. A client that connected before the first store chose the API mode returns the layout of v1
+    /// until its first operation or [`cluster_state`](Client::cluster_state) has learned the mode.
     pub fn layout(&self) -> KeyLayout {
-        self.scope.layout(KeyMode::Raw)
+        self.scope().layout(KeyMode::Raw)
     }
 
     /// Raw operations on column family `default`, with the client's patience.
@@ -210,7 +212,7 @@ impl Client {
 
     /// The layout of transactional keys.
     pub fn txn_layout(&self) -> KeyLayout {
-        self.scope.layout(KeyMode::Txn)
+        self.scope().layout(KeyMode::Txn)
     }
 
     /// Transactions, with the client's patience.
@@ -236,6 +238,17 @@ impl Client {
 
     /// Runs one operation to its end.
     pub(crate) async fn run(&self, request: Request, options: CallOptions) -> Result<Answer> {
+        self.run_with_ttls(request, options, None).await
+    }
+
+    /// Runs one operation. For a batch put, `ttls` overrides the TTL of the request.
+    async fn run_with_ttls(
+        &self,
+        request: Request,
+        mut options: CallOptions,
+        ttls: Option<&send::Ttls>,
+    ) -> Result<Answer> {
+        options.timeout = self.wait_for_scope(options.timeout).await?;
         let inner = &*self.inner;
         let layout = self.layout_of(&request);
         let mut call = Call::new(request, layout, options, self.next_seed());
@@ -251,14 +264,14 @@ impl Client {
             input = match outputs.pop() {
                 Some(Output::Done(result)) => return result,
                 Some(output) if outputs.is_empty() && under_way.is_empty() => {
-                    self.perform(output).await
+                    self.perform(output, ttls).await
                 }
                 output => {
                     under_way.extend(
                         output
                             .into_iter()
                             .chain(outputs.drain(..))
-                            .map(|output| self.perform(output)),
+                            .map(|output| self.perform(output, ttls)),
                     );
                     under_way.next().await.expect("a call that is not done has something under way")
                 }
@@ -280,7 +293,7 @@ impl Client {
 
     /// Performs an output; gives the input that answers it. The future is boxed, so that it is compiled here and not once more
     /// in every crate that calls the client.
-    fn perform(&self, output: Output) -> BoxFuture<'_, Input> {
+    fn perform<'a>(&'a self, output: Output, ttls: Option<&'a send::Ttls>) -> BoxFuture<'a, Input> {
         Box::pin(async move {
             let inner = &*self.inner;
             match output {
@@ -297,11 +310,11 @@ impl Client {
                         Err(reason) => return Input::Failed(piece, Failure::NotSent(reason)),
                     };
                     let layout = self.layout_of(&request);
-                    if self.scope == Scope::FullKeys {
+                    if self.scope() == Scope::FullKeys {
                         let (Anchor::At(key) | Anchor::Before(key)) = anchor(&request);
-                        target.context.api_version = self.scope.api_version(layout, &key);
+                        target.context.api_version = self.scope().api_version(layout, &key);
                     }
-                    let answered = send::to_store(connection, &target, request, layout);
+                    let answered = send::to_store(connection, &target, request, layout, ttls);
                     match tokio::time::timeout(timeout, answered).await {
                         Ok(Ok(reply)) => Input::Reply(piece, reply),
                         Ok(Err(failure)) => Input::Failed(piece, failure),

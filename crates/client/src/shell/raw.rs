@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use types::{Bytes, Cf, KeyRange};
 
-use super::Client;
+use super::{Client, send::Ttls};
 use crate::{
     Answer, CallOptions, Checksum, Direction, Error, Pair, Request, Result, TimeToLive,
     call::AmbiguousWrites, request::ttl_secs,
@@ -118,6 +118,26 @@ impl RawClient {
     ) -> Result<()> {
         let pairs = pairs.into_iter().collect();
         self.done(Request::BatchPut { cf: self.cf, pairs, ttl_secs: ttl_secs(ttl) }).await
+    }
+
+    /// Sets all `pairs`, each with its own TTL. If a key occurs several times, its last pair wins.
+    ///
+    /// # Errors
+    /// See [`RawClient`].
+    pub async fn batch_put_with_ttls(
+        &self,
+        pairs: impl IntoIterator<Item = (Pair, Option<Duration>)>,
+    ) -> Result<()> {
+        let (pairs, ttls): (Vec<Pair>, Vec<Option<Duration>>) = pairs.into_iter().unzip();
+        if ttls.iter().all(|ttl| *ttl == ttls[0]) {
+            return self.batch_put(pairs, ttls.first().copied().flatten()).await;
+        }
+        self.client.wait_for_scope(self.options.timeout).await?;
+        let layout = self.client.layout();
+        let keys = pairs.iter().map(|pair| layout.request_key(pair.key.clone()));
+        let ttls: Ttls = keys.zip(ttls.into_iter().map(ttl_secs)).collect();
+        let request = Request::BatchPut { cf: self.cf, pairs, ttl_secs: 0 };
+        self.client.run_with_ttls(request, self.options, Some(&ttls)).await.map(drop)
     }
 
     /// Removes `key`, if it exists.

@@ -20,7 +20,7 @@ impl Client {
     /// Nobody says it within the time of an operation.
     pub async fn locate(&self, layout: KeyLayout, key: &Bytes) -> Result<Location> {
         let inner = &*self.inner;
-        let api_version = self.scope.api_version(layout, key);
+        let api_version = self.scope().api_version(layout, key);
         let (key, began) = (layout.region_key(key), Instant::now());
         let mut backoff = Backoff::new(self.next_seed());
         loop {

@@ -1,8 +1,10 @@
 //! One request to one store: protobuf there and back.
 
+use std::collections::HashMap;
+
 use proto::{errorpb, kvrpcpb as pb};
 use tonic::{Code as GrpcCode, Status};
-use types::{Code, KeyRange, RegionError, RequestContext};
+use types::{Bytes, Code, KeyRange, RegionError, RequestContext};
 
 use super::{commands::Connection, dial, send_txn, wire};
 use crate::{
@@ -10,15 +12,19 @@ use crate::{
     request::{Failure, Reply, StoreError, Target},
 };
 
+/// The TTL in seconds of each request key of a batch put. 0 means no expiry.
+pub(super) type Ttls = HashMap<Bytes, u64>;
+
 /// Sends `request` and turns what comes back into a reply, or into a failure if nothing does.
 pub(super) async fn to_store(
     connection: Connection,
     target: &Target,
     request: Request,
     layout: KeyLayout,
+    ttls: Option<&Ttls>,
 ) -> Result<Reply, Failure> {
     let context = Some(wire::context(&target.context, layout));
-    let answered = exchange(&connection, context, request, &target.context).await;
+    let answered = exchange(&connection, context, request, &target.context, ttls).await;
     answered.or_else(|status| judge(&status).map(Err))
 }
 
@@ -67,6 +73,7 @@ async fn exchange(
     context: Option<pb::Context>,
     request: Request,
     at: &RequestContext,
+    ttls: Option<&Ttls>,
 ) -> Result<Reply, Status> {
     Ok(match request {
         Request::Txn(command) => {
@@ -92,12 +99,17 @@ async fn exchange(
             check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
         }
         Request::BatchPut { cf, pairs, ttl_secs } => {
+            let ttls = match ttls {
+                Some(ttls) => pairs.iter().map(|pair| ttls[&pair.key]).collect(),
+                None if ttl_secs == 0 => Vec::new(),
+                // A single TTL applies to all pairs.
+                None => vec![ttl_secs],
+            };
             let request = pb::RawBatchPutRequest {
                 context,
                 pairs: pairs.into_iter().map(wire::pair_to_proto).collect(),
                 cf: cf.name().to_owned(),
-                // One for all pairs.
-                ttls: if ttl_secs == 0 { Vec::new() } else { vec![ttl_secs] },
+                ttls,
                 ..pb::RawBatchPutRequest::default()
             };
             let answer = store.send(request).await?;

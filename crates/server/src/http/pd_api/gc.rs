@@ -5,7 +5,7 @@ use scheduler::ServiceSafePoint;
 use serde_json::{Value, json};
 
 use super::{Answer, ask, done};
-use crate::service::pd::PdService;
+use crate::service::pd::{PdService, is_owner_record};
 
 /// The service whose wish is the txn safe point.
 const GC_WORKER: &str = "gc_worker";
@@ -21,7 +21,8 @@ pub(super) async fn safe_points(State(pd): State<PdService>) -> Answer {
         let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
         service(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
     };
-    let mut services: Vec<Value> = state.barriers.iter().map(barrier).collect();
+    let listed = state.barriers.iter().filter(|barrier| !is_owner_record(barrier));
+    let mut services: Vec<Value> = listed.map(barrier).collect();
     services.push(service(GC_WORKER, i64::MAX, state.txn_safe_point.0));
     Ok(axum::Json(json!({
         "service_gc_safe_points": services,
