@@ -13,7 +13,7 @@ use types::{ApiMode, ApiVersion, Bytes, KeyMode, KeyRange, key, limits};
 use crate::{Error, Result};
 
 /// The first byte of a raw key in v2.
-const RAW_PREFIX: u8 = b'r';
+pub(crate) const RAW_PREFIX: u8 = b'r';
 /// The key after the last raw key in v2.
 const RAW_END: &[u8] = b"s";
 /// The first byte of a transactional key in v2, unless it is an old one.

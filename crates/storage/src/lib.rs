@@ -33,6 +33,7 @@ mod safe_point;
 mod seen;
 mod shell;
 mod statistics;
+mod txn_only;
 mod value;
 
 pub use command::Swapped;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use client::{Client, Options};
+use client::{Client, Direction, Options};
 use server::Server;
-use types::{ApiMode, Cf};
+use types::{ApiMode, Cf, KeyRange};
 
 use crate::common::{cluster_with, http};
 
@@ -24,7 +24,9 @@ async fn advances(server: &Server, client: &Client) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_advances_in_an_empty_cluster_and_over_raw_data() {
-    for (api, cf) in [(ApiMode::V1, Cf::Lock), (ApiMode::V1Ttl, Cf::Default)] {
+    for (api, cf) in
+        [(ApiMode::V1, Cf::Lock), (ApiMode::V1Ttl, Cf::Default), (ApiMode::V2, Cf::Lock)]
+    {
         let often = Duration::from_millis(10);
         let server =
             cluster_with(api, |config| config.resolved_ts.advance_ts_interval = often).await;
@@ -34,5 +36,24 @@ async fn it_advances_in_an_empty_cluster_and_over_raw_data() {
         assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
         client.raw().with_cf(cf).put("key", "not a lock").await.unwrap();
         advances(&server, &client).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactional_scans_skip_the_raw_keys_of_a_v2_cluster() {
+    let server = cluster_with(ApiMode::V2, |_| {}).await;
+    let endpoint = server.ready().scheduler.unwrap().to_string();
+    let client = Client::connect([endpoint], Options::default()).await.unwrap().with_full_keys();
+    for cf in Cf::ALL {
+        // This keyspace shares a region with the SQL tables.
+        client.raw().with_cf(cf).put(&b"r\0\0\x05key"[..], "not a record").await.unwrap();
+    }
+    let mut txn = client.txn().begin().await.unwrap();
+    txn.put("t1", "row").await.unwrap();
+    txn.commit().await.unwrap();
+    let txn = client.txn().begin().await.unwrap();
+    for direction in [Direction::Forward, Direction::Reverse] {
+        let found = txn.scan_with(KeyRange::new("a", "z"), 10, direction, false).await.unwrap();
+        assert_eq!(found, [client::Pair::new("t1", "row")]);
     }
 }

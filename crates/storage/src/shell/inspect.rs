@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use engine::Snapshot;
-use types::{KeyRange, Region, RequestContext, key};
+use types::{ApiMode, KeyRange, Region, RequestContext, key};
 
 use super::{Storage, View};
-use crate::{Error, Result, regions};
+use crate::{Error, Result, regions, txn_only::TxnOnly};
 
 impl Storage {
     /// Looks at what is applied in a region that is led here, now. Of a long look, a part at a time: it runs on the calling
@@ -21,7 +21,8 @@ impl Storage {
         look: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<T> {
         let (snapshot, region) = self.txn_snapshot(ctx).await?;
-        look(&*snapshot, &region).map_err(|error| self.txn_error(error))
+        self.with_txn_records(&*snapshot, |records| look(records, &region))
+            .map_err(|error| self.txn_error(error))
     }
 
     /// The same of the moment of `view`, for a look that may be long.
@@ -37,7 +38,8 @@ impl Storage {
         let ctx = &ctx.for_leader();
         self.inner().check_txn_read(ctx, &[])?;
         let (snapshot, region) = view.clone().region(ctx)?;
-        look(&*snapshot, &region).map_err(|error| self.txn_error(error))
+        self.with_txn_records(&*snapshot, |records| look(records, &region))
+            .map_err(|error| self.txn_error(error))
     }
 
     /// Looks at what is applied on this store, whatever its regions are and whoever leads them.
@@ -51,7 +53,7 @@ impl Storage {
     ) -> Result<T> {
         self.inner().check_txn_read(ctx, &[])?;
         let snapshot = self.view()?.into_snapshot();
-        look(&*snapshot).map_err(|error| self.txn_error(error))
+        self.with_txn_records(&*snapshot, look).map_err(|error| self.txn_error(error))
     }
 
     /// Whether the user's keys of `range` lie in the region that a request is for; empty bounds are no bounds.
@@ -69,6 +71,16 @@ impl Storage {
         let is_start_inside = region.range.contains(&stored.start);
         let outside = if is_start_inside { &range.end } else { &range.start };
         Err(regions::key_not_in_region(&region, &key::encode(outside)))
+    }
+
+    /// Calls `read` with a view of `snapshot` that holds no raw keys.
+    pub(super) fn with_txn_records<T>(
+        &self,
+        snapshot: &dyn Snapshot,
+        read: impl FnOnce(&dyn Snapshot) -> T,
+    ) -> T {
+        let txn_only = TxnOnly(snapshot);
+        read(if self.ident().api == ApiMode::V2 { &txn_only } else { snapshot })
     }
 
     /// The present moment of a region that is led here.

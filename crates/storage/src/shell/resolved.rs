@@ -55,20 +55,22 @@ impl Storage {
     /// The engine failed.
     pub fn resolve(&self, since: u64, ts: TimeStamp) -> Result<()> {
         let replicated = self.inner().replicated();
+        let memory = self.inner().executor().memory();
+        memory.raise_max_ts(ts);
+        let under_way = memory.open_at(&KeyRange::all(), ts);
+        let snapshot = replicated.snapshot()?;
+        // This check follows the snapshot, because the first write may decide the kind at any time.
         if self.only_kind() == Some(KeyMode::Raw) {
             // No transaction can ever commit here, and the lock column family may hold raw values.
             replicated.handle.resolve(since, ts, Vec::new());
             return Ok(());
         }
-        let memory = self.inner().executor().memory();
-        memory.raise_max_ts(ts);
-        let under_way = memory.open_at(&KeyRange::all(), ts);
-        let snapshot = replicated.snapshot()?;
         let views = replicated.handle.views();
         let region =
             |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.leads()));
-        let mut held =
-            resolved::held_back(&*snapshot, ts, region).map_err(|error| self.txn_error(error))?;
+        let mut held = self
+            .with_txn_records(&*snapshot, |records| resolved::held_back(records, ts, region))
+            .map_err(|error| self.txn_error(error))?;
         held.extend(under_way.iter().map(|(key, until)| (resolved::alone(key), *until)));
         replicated.handle.resolve(since, ts, held);
         Ok(())

@@ -63,7 +63,7 @@ impl TxnView {
     ) -> Result<Result<T, KeyError>> {
         let at = if self.is_past { at.of_the_past() } else { *at };
         let (snapshot, region) = &self.seen;
-        match read(&at, &**snapshot, region) {
+        match self.storage.with_txn_records(&**snapshot, |records| read(&at, records, region)) {
             Ok(found) => Ok(Ok(found)),
             Err(txn::Error::Key(error)) => Ok(Err(error)),
             Err(error) => Err(self.storage.txn_error(error)),
