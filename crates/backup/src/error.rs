@@ -19,6 +19,14 @@ pub enum Error {
         /// What happened.
         reason: String,
     },
+    /// The object store ignores a precondition, so its lock would not exclude other writers.
+    #[error("cannot lock {name}: the server ignores {header} on writes")]
+    Unconditional {
+        /// The repository.
+        name: String,
+        /// The HTTP header that the server ignores.
+        header: &'static str,
+    },
     /// Bytes are not those that were written.
     #[error("{name} is damaged: {what}")]
     Damaged {
@@ -39,10 +47,10 @@ pub enum Error {
     #[error("{0}")]
     NotFound(String),
     /// Somebody else writes to the place.
-    #[error("another backup or prune writes to {0}")]
+    #[error("another backup or prune is writing to {0}")]
     InUse(String),
     /// The cluster has data where the backup goes.
-    #[error("the cluster has {} already, and not as the backup has it", display(.0))]
+    #[error("key {} exists in the cluster, but is missing from the backup or has another value there", display(.0))]
     Occupied(Bytes),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]
@@ -66,7 +74,7 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Error::Cluster(error) => error.code(),
-            Error::Place { .. } => Code::BackupStorage,
+            Error::Place { .. } | Error::Unconditional { .. } => Code::BackupStorage,
             Error::Damaged { .. } => Code::BackupDamaged,
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) => Code::BackupNotFound,

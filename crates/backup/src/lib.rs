@@ -38,8 +38,8 @@ pub use error::{Error, Result};
 pub use manifest::{Head, KeyForm, Manifest, Section, Space};
 pub use piece::{Piece, PieceId};
 pub use shell::{
-    BackupDone, BackupOptions, Damage, Extent, Folder, Objects, Pairs, Place, Progress, Pruned,
-    Repository, RestoreDone, RestoreOptions, S3_SCHEME, Verified, back_up, prune, restore, verify,
-    write,
+    BackupDone, BackupOptions, Candidates, Damage, Extent, Folder, Objects, OnConflict, Pairs, Pin,
+    Place, Progress, Pruned, Repository, RestoreDone, RestoreOptions, S3_SCHEME, Verified, back_up,
+    prune, restore, verify, write,
 };
 pub use target::Target;

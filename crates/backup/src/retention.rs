@@ -1,41 +1,48 @@
-//! What is removed when backups have grown old: they, and the pieces that no other one needs.
+//! Decides which backups and pieces a prune removes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+use types::ClusterId;
 
 use crate::{Manifest, PieceId};
 
-/// What goes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plan {
-    /// Backups, by name.
-    pub(crate) backups: Vec<String>,
-    /// Pieces that no backup has then.
-    pub(crate) pieces: Vec<PieceId>,
+/// The backups taken before `oldest_ms` (Unix time), except the newest backup of each cluster.
+///
+/// Retention is per cluster, so that the backups of a rebuilt, empty cluster cannot displace the last backup of the lost one.
+/// The clusters in `forgotten` lose their newest backup too, unless it is the newest of all.
+pub(crate) fn expired<'a>(
+    backups: &'a [Manifest],
+    oldest_ms: u64,
+    forgotten: &[ClusterId],
+) -> Vec<&'a Manifest> {
+    let mut newest = BTreeMap::new();
+    for head in backups.iter().map(|backup| backup.head) {
+        let at = newest.entry(head.cluster).or_insert(head.at);
+        *at = head.at.max(*at);
+    }
+    let newest_of_all = newest.values().copied().max();
+    newest.retain(|cluster, at| !forgotten.contains(cluster) || Some(*at) == newest_of_all);
+    let is_expired = |backup: &&Manifest| {
+        let head = backup.head;
+        head.at.physical_ms() < oldest_ms && newest.get(&head.cluster) != Some(&head.at)
+    };
+    backups.iter().filter(is_expired).collect()
 }
 
-/// Decides what goes of `backups` and of the `pieces` that are there: backups of before `oldest_ms` (since 1970), but never
-/// the newest one. What is under way (`unfinished`) keeps its pieces.
-pub(crate) fn plan(
-    backups: &[Manifest],
-    unfinished: &[Manifest],
-    pieces: &BTreeSet<PieceId>,
-    oldest_ms: u64,
-) -> Plan {
-    let newest = backups.iter().map(|backup| backup.head.at).max();
-    let (kept, old): (Vec<&Manifest>, Vec<&Manifest>) = backups.iter().partition(|backup| {
-        oldest_ms <= backup.head.at.physical_ms() || Some(backup.head.at) == newest
-    });
-    let needed: BTreeSet<PieceId> =
-        kept.into_iter().chain(unfinished).flat_map(Manifest::pieces).map(|p| p.id).collect();
-    Plan {
-        backups: old.iter().map(|backup| backup.head.name()).collect(),
-        pieces: pieces.difference(&needed).copied().collect(),
+/// The `pieces` that none of the `kept` manifests refers to.
+pub(crate) fn unreferenced<'a>(
+    mut pieces: BTreeSet<PieceId>,
+    kept: impl IntoIterator<Item = &'a Manifest>,
+) -> BTreeSet<PieceId> {
+    for piece in kept.into_iter().flat_map(Manifest::pieces) {
+        pieces.remove(&piece.id);
     }
+    pieces
 }
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId, KeyRange, TimeStamp};
+    use types::{ApiMode, KeyRange, TimeStamp};
 
     use super::*;
     use crate::{Head, Piece, Section, Space};
@@ -44,8 +51,8 @@ mod tests {
         PieceId([number; 32])
     }
 
-    fn backup(ms: u64, ids: &[u8]) -> Manifest {
-        let head = Head::new(ClusterId(1), ApiMode::V1, TimeStamp::compose(ms, 0));
+    fn backup(cluster: u64, ms: u64, ids: &[u8]) -> Manifest {
+        let head = Head::new(ClusterId(cluster), ApiMode::V1, TimeStamp::compose(ms, 0));
         let piece = |&number| Piece { id: id(number), start: "a".into(), pairs: 1, bytes: 1 };
         let pieces = ids.iter().map(piece).collect();
         let range = KeyRange::all();
@@ -53,16 +60,30 @@ mod tests {
         Manifest { sections: vec![section], ..Manifest::new(head) }
     }
 
+    fn expired_at(backups: &[Manifest], oldest_ms: u64, forgotten: &[ClusterId]) -> Vec<u64> {
+        let expired = expired(backups, oldest_ms, forgotten);
+        expired.iter().map(|backup| backup.head.at.physical_ms()).collect()
+    }
+
+    #[test]
+    fn each_cluster_keeps_its_newest_backup() {
+        let backups =
+            [backup(1, 10, &[]), backup(1, 20, &[]), backup(2, 30, &[]), backup(2, 40, &[])];
+        assert_eq!(expired_at(&backups, 10, &[]), [0; 0]);
+        assert_eq!(expired_at(&backups, 11, &[]), [10]);
+        assert_eq!(expired_at(&backups, u64::MAX, &[]), [10, 30]);
+    }
+
+    #[test]
+    fn a_forgotten_cluster_loses_its_newest_backup_once_it_is_old() {
+        let backups = [backup(1, 10, &[]), backup(2, 20, &[])];
+        assert_eq!(expired_at(&backups, 10, &[ClusterId(1)]), [0; 0]);
+        assert_eq!(expired_at(&backups, u64::MAX, &[ClusterId(1), ClusterId(2)]), [10]);
+    }
+
     #[test]
     fn a_piece_stays_as_long_as_one_backup_needs_it() {
-        let backups = [backup(1000, &[1, 2]), backup(2000, &[2, 3]), backup(3000, &[3, 4])];
-        let there: BTreeSet<PieceId> = (1..=6).map(id).collect();
-        let of = |oldest_ms| plan(&backups, &[backup(9, &[5])], &there, oldest_ms);
-        assert_eq!(of(0), Plan { backups: vec![], pieces: vec![id(6)] });
-        let names = |of: &[Manifest]| of.iter().map(|backup| backup.head.name()).collect();
-        let first = Plan { backups: names(&backups[..1]), pieces: vec![id(1), id(6)] };
-        assert_eq!(of(2000), first);
-        let pieces = vec![id(1), id(2), id(6)];
-        assert_eq!(of(u64::MAX), Plan { backups: names(&backups[..2]), pieces });
+        let kept = [backup(1, 20, &[2, 3]), backup(2, 30, &[3, 4])];
+        assert_eq!(unreferenced((1..=5).map(id).collect(), &kept), [id(1), id(5)].into());
     }
 }

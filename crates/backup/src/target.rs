@@ -119,7 +119,11 @@ pub(crate) fn changes(wanted: Vec<LastingPair>, there: &[Pair], now_ms: u64) -> 
                     changes.deletes.push(found.key.clone());
                 }
                 _ if found.value == pair.value => is_there = true,
-                _ => drop(changes.foreign.get_or_insert_with(|| found.key.clone())),
+                _ => {
+                    changes.foreign.get_or_insert_with(|| found.key.clone());
+                    // No put replaces the newer value of a key that has expired in the backup.
+                    changes.deletes.extend(has_ended.then(|| found.key.clone()));
+                }
             }
         }
         if !has_ended && (!is_there || pair.expire_at_ms.is_some()) {
@@ -211,6 +215,12 @@ mod tests {
             foreign: Some("a".into()),
         };
         assert_eq!(changes(wanted(), &others, 0), expected);
+    }
+
+    #[test]
+    fn a_newer_value_of_an_expired_key_is_deleted() {
+        let found = changes(vec![lasting("a", "1", Some(100))], &[Pair::new("a", "2")], 100);
+        assert_eq!((found.puts, found.deletes), (vec![], vec![Bytes::from("a")]));
     }
 
     #[test]

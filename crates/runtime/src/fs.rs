@@ -37,6 +37,17 @@ pub trait Fs: fmt::Debug + Send + Sync {
     /// `Ok(None)`: another process, or another caller in this one, holds it.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 
+    /// Protects the existing file `path` from [`Fs::remove_unless_pinned`] until the result is dropped or the process ends.
+    /// A pin needs only read access. The default suits a file system that no other process can see.
+    fn pin(&self, _path: &Path) -> io::Result<FileLock> {
+        Ok(FileLock::new(()))
+    }
+
+    /// Removes a file unless it is pinned. Returns whether it did.
+    fn remove_unless_pinned(&self, path: &Path) -> io::Result<bool> {
+        self.remove(path).map(|()| true)
+    }
+
     /// Reads a whole file; `None` if it is missing.
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         if !self.exists(path)? {

@@ -21,6 +21,7 @@ use super::{
     hold::{HELD_FOR, HELD_FOR_NEXT, Hold},
     patience::{Patience, insist},
     walk::{Source, Walk},
+    whole_cluster,
 };
 use crate::{
     Error, Head, KeyForm, Manifest, PieceId, Result, Section, Space,
@@ -74,7 +75,7 @@ pub async fn back_up(
     options: &BackupOptions,
     progress: &Progress,
 ) -> Result<BackupDone> {
-    repository.alone(make(&client.with_full_keys(), repository, options, progress)).await
+    repository.alone(make(client, repository, options, progress)).await
 }
 
 async fn make(
@@ -84,7 +85,7 @@ async fn make(
     progress: &Progress,
 ) -> Result<BackupDone> {
     let there = repository.pieces().await?;
-    let state = client.cluster_state().await?;
+    let (state, client) = &whole_cluster(client).await?;
     let kinds: &[KeyMode] = match (state.api_mode, state.key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
         // A cluster that has nothing yet has no transactional data either.
@@ -129,6 +130,8 @@ async fn make(
     }
     repository.put_manifest(&manifest).await?;
     repository.remove_unfinished(&name).await?;
+    // The report only feeds an alert. The backup is complete without it.
+    let _ = client.txn().report_backup(manifest.head.at).await;
     let extent = match run.base {
         Some(base) => base.release().await,
         None => Extent::All,

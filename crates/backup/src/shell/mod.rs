@@ -4,6 +4,7 @@
 mod backup;
 mod base;
 mod hold;
+mod lease;
 mod objects;
 mod pairs;
 mod patience;
@@ -20,17 +21,26 @@ mod write;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use client::{Client, ClusterState};
+
 pub use backup::{BackupDone, BackupOptions, back_up};
 pub use base::Extent;
 pub use objects::Objects;
 pub use pairs::Pairs;
-pub use place::{Folder, Place};
+pub use place::{Folder, Pin, Place};
 pub use prune::{Pruned, prune};
-pub use repository::Repository;
-pub use restore::{RestoreDone, RestoreOptions, restore};
+pub use repository::{Candidates, Repository};
+pub use restore::{OnConflict, RestoreDone, RestoreOptions, restore};
 pub use s3::SCHEME as S3_SCHEME;
 pub use verify::{Damage, Verified, verify};
 pub use write::write;
+
+/// The state of the cluster, and a client that addresses all of its keys.
+async fn whole_cluster(client: &Client) -> crate::Result<(ClusterState, Client)> {
+    // This fails until the cluster has a store. Before that, its API mode may still change.
+    client.stores().await?;
+    Ok((client.cluster_state().await?, client.with_full_keys()))
+}
 
 /// How far a run is, for whoever shows it meanwhile.
 #[derive(Debug, Default)]

@@ -1,66 +1,47 @@
 //! A place in an object store: a file is an object, whose key ends with its name.
 //!
-//! An object is there whole or not at all, so only the right to write takes care. It is the object `LOCK`, which its owner
-//! writes anew every [`RENEWAL`]. No clock is compared with another: who wants the right watches the object for [`LEASE`], and
-//! takes it over if it has not changed. An owner that can't renew it any more begins no write after [`OWNED`], and waits for none
-//! longer than [`WRITE`], so that the last one ends before somebody else may write.
+//! Objects are written atomically. One process at a time may write, and it holds the lease on the object `LOCK`. A writer that
+//! cannot renew the lease starts no write after [`OWNED`], and waits at most [`WRITE`] for each. Its last write therefore ends
+//! before another process can take over. A reader pins a file with a lease of its own below `readers/`.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::{FutureExt as _, TryStreamExt as _, future::BoxFuture};
+use futures_util::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
 use object_store::{
-    Error as StoreError, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, UpdateVersion,
-    path::Path,
+    Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, path::Path,
 };
 use runtime::{Rng, fs::FileLock};
-use tokio::{
-    task::AbortHandle,
-    time::{Instant, sleep, timeout},
-};
 use types::Bytes;
 
-use super::Place;
+use super::{
+    Pin, Place,
+    lease::{LEASE, Lease, REQUEST, Renewed, Watched, retrying, watch},
+};
 use crate::{Error, Result};
 
-/// How long a lock that does not change belongs to its owner.
-const LEASE: Duration = Duration::from_secs(120);
-
-/// How long after it was renewed its owner may begin a write.
+/// How long after a renewal the writer may start a write.
 const OWNED: Duration = Duration::from_secs(60);
 
-/// How long a write may take.
-const WRITE: Duration = Duration::from_secs(60);
-
-/// How often an owner renews it. Some renewals may fail.
-const RENEWAL: Duration = Duration::from_secs(15);
+/// How long one attempt to write may take.
+const WRITE: Duration = LEASE.saturating_sub(OWNED);
 
 const LOCK: &str = "LOCK";
+const READERS: &str = "readers";
 
-/// Objects whose keys begin alike.
+/// The objects below one prefix.
 #[derive(Debug)]
 pub struct Objects {
     name: String,
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    owned: Arc<Mutex<Option<Instant>>>,
-}
-
-/// Renews a lock as long as it lives.
-struct Renewing(AbortHandle);
-
-impl Drop for Renewing {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    /// The last renewal of `LOCK`.
+    renewed: Renewed,
 }
 
 impl Objects {
     /// The objects of `store` below `prefix`. People know them as `name`.
     pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> Objects {
-        Objects { name, store, prefix, owned: Arc::default() }
+        Objects { name, store, prefix, renewed: Arc::default() }
     }
 
     fn path(&self, name: &str) -> Path {
@@ -75,94 +56,37 @@ impl Objects {
         Error::Place { name: format!("{}/{name}", self.name), reason }
     }
 
-    /// Changes something, if that is still this process's right.
-    async fn write<T>(
-        &self,
-        name: &str,
-        work: impl Future<Output = object_store::Result<T>>,
-    ) -> Result<()> {
-        let owned = *self.owned.lock().expect("no code under this lock panics");
-        if owned.is_none_or(|since| OWNED <= since.elapsed()) {
-            return Err(self.failed(name, "the right to write here was lost"));
-        }
-        match timeout(WRITE, work).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(self.failed(name, error)),
-            Err(_) => Err(self.failed(name, format!("not written within {WRITE:?}"))),
+    /// Runs an idempotent write. Each attempt first checks that this process still holds the lock.
+    async fn write<T, F>(&self, name: &str, limit: Duration, request: impl Fn() -> F) -> Result<()>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        let written = retrying(limit, || async {
+            let renewed = *self.renewed.lock().expect("no code under this lock panics");
+            if renewed.is_none_or(|since| OWNED <= since.elapsed()) {
+                return Ok(false);
+            }
+            request().await.map(|_| true)
+        });
+        match written.await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(self.failed(name, "this process has lost the repository's lock")),
+            Err(error) => Err(self.failed(name, error)),
         }
     }
 
-    /// Takes the lock, at the latest when its owner has not renewed it for [`LEASE`].
-    async fn take(&self) -> Result<Owned> {
-        let path = self.path(LOCK);
-        let in_use = || Error::InUse(self.name.clone());
-        loop {
-            match put_lock(&*self.store, &path, PutMode::Create).await {
-                Err(StoreError::AlreadyExists { .. }) => {}
-                taken => return taken.map_err(|error| self.failed(LOCK, error)),
-            }
-            let (began, mut seen) = (Instant::now(), None);
-            let abandoned = loop {
-                match self.store.head(&path).await {
-                    Err(StoreError::NotFound { .. }) => break None,
-                    Err(error) => return Err(self.failed(LOCK, error)),
-                    Ok(now) if *seen.get_or_insert_with(|| now.e_tag.clone()) != now.e_tag => {
-                        return Err(in_use());
-                    }
-                    Ok(now) if LEASE <= began.elapsed() => break Some(now),
-                    Ok(_) => sleep(RENEWAL).await,
-                }
-            };
-            if let Some(lock) = abandoned {
-                let version = UpdateVersion { e_tag: lock.e_tag, version: lock.version };
-                return match put_lock(&*self.store, &path, PutMode::Update(version)).await {
-                    Err(StoreError::Precondition { .. }) => Err(in_use()),
-                    taken => taken.map_err(|error| self.failed(LOCK, error)),
-                };
-            }
-        }
+    /// The names of the leases that pin the file `name`.
+    async fn pins(&self, name: &str) -> Result<Vec<String>> {
+        let leases =
+            self.list(READERS).await?.into_iter().map(|lease| format!("{READERS}/{lease}"));
+        let prefix = pin_prefix(name);
+        Ok(leases.filter(|lease| lease.starts_with(&prefix)).collect())
     }
 }
 
-/// The lock as its owner has written it.
-struct Owned {
-    version: UpdateVersion,
-    /// A moment before that.
-    since: Instant,
-}
-
-/// Writes the lock. What it says is another thing each time, and so is its tag.
-async fn put_lock(
-    store: &dyn ObjectStore,
-    path: &Path,
-    mode: PutMode,
-) -> object_store::Result<Owned> {
-    let since = Instant::now();
-    let text = format!("process {} {:016x}\n", std::process::id(), Rng::from_entropy().u64());
-    let version = store.put_opts(path, PutPayload::from(text), mode.into()).await?.into();
-    Ok(Owned { version, since })
-}
-
-/// Renews the lock until somebody else has it. What fails otherwise is tried again.
-async fn renew(
-    store: Arc<dyn ObjectStore>,
-    path: Path,
-    mut version: UpdateVersion,
-    owned: Arc<Mutex<Option<Instant>>>,
-) {
-    loop {
-        sleep(RENEWAL).await;
-        let renewed = put_lock(&*store, &path, PutMode::Update(version.clone())).await;
-        let mut owned = owned.lock().expect("no code under this lock panics");
-        match renewed {
-            Ok(next) => (version, *owned) = (next.version, Some(next.since)),
-            Err(StoreError::Precondition { .. }) => {
-                *owned = None;
-                return;
-            }
-            Err(_) => {}
-        }
-    }
+/// The start of the names of the leases that pin the file `name`.
+fn pin_prefix(name: &str) -> String {
+    format!("{READERS}/{}.", name.replace('/', "."))
 }
 
 impl Place for Objects {
@@ -172,8 +96,8 @@ impl Place for Objects {
 
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<()>> {
         async move {
-            let path = self.path(name);
-            self.write(name, self.store.put(&path, bytes.into())).await
+            let (path, payload) = (self.path(name), PutPayload::from(bytes));
+            self.write(name, WRITE, || self.store.put(&path, payload.clone())).await
         }
         .boxed()
     }
@@ -192,11 +116,18 @@ impl Place for Objects {
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
         async move {
-            let objects = self.store.list(Some(&self.path(folder)));
-            let names = objects.map_ok(|object| object.location.filename().map(str::to_owned));
-            let names: Vec<Option<String>> =
-                names.try_collect().await.map_err(|error| self.failed(folder, error))?;
-            Ok(names.into_iter().flatten().collect())
+            let path = self.path(folder);
+            // The client resumes an interrupted object, but not an interrupted listing.
+            let list = || self.store.list_with_delimiter(Some(&path));
+            let listed = list().or_else(|_| list()).await;
+            let objects = listed.map_err(|error| self.failed(folder, error))?.objects;
+            // Deeper objects belong to a nested repository. Some servers ignore the delimiter.
+            let child = |object: &ObjectMeta| {
+                let mut parts = object.location.prefix_match(&path)?;
+                let name = parts.next()?;
+                parts.next().is_none().then(|| name.as_ref().to_owned())
+            };
+            Ok(objects.iter().filter_map(child).collect())
         }
         .boxed()
     }
@@ -204,24 +135,69 @@ impl Place for Objects {
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         async move {
             let path = self.path(name);
-            let removed = async {
+            let removed = || async {
                 match self.store.delete(&path).await {
                     Err(StoreError::NotFound { .. }) => Ok(()),
                     removed => removed,
                 }
             };
-            self.write(name, removed).await
+            self.write(name, REQUEST, removed).await
+        }
+        .boxed()
+    }
+
+    fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>> {
+        async move {
+            let name = format!("{}{:016x}", pin_prefix(name), Rng::from_entropy().u64());
+            let (store, path) = (Arc::clone(&self.store), self.path(&name));
+            let lease = Lease::new(Arc::clone(&store), path.clone());
+            let held = lease.acquire().await.map_err(|error| self.failed(&name, error))?;
+            let held = held.ok_or_else(|| Error::InUse(self.name.clone()))?;
+            let renewing = lease.keep(held, Renewed::default());
+            Ok(Pin::new(async move {
+                drop(renewing);
+                // A prune removes the lease if this fails.
+                let _ = store.delete(&path).await;
+            }))
+        }
+        .boxed()
+    }
+
+    fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>> {
+        async move {
+            for pin in self.pins(name).await? {
+                let watched = watch(&*self.store, &self.path(&pin)).await;
+                match watched.map_err(|error| self.failed(&pin, error))? {
+                    Watched::Renewed => return Ok(false),
+                    Watched::Released => {}
+                    Watched::Abandoned(_) => self.remove(&pin).await?,
+                }
+            }
+            let Some(contents) = self.get(name).await? else { return Ok(true) };
+            self.remove(name).await?;
+            // A reader pins first and then checks the file. If it saw the file, this listing sees its pin.
+            if self.pins(name).await?.is_empty() {
+                return Ok(true);
+            }
+            self.put(name, contents.into()).await.map(|()| false)
         }
         .boxed()
     }
 
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>> {
         async move {
-            let Owned { version, since } = self.take().await?;
-            *self.owned.lock().expect("no code under this lock panics") = Some(since);
-            let (store, path) = (Arc::clone(&self.store), self.path(LOCK));
-            let renewing = tokio::spawn(renew(store, path, version, Arc::clone(&self.owned)));
-            Ok(FileLock::new(Renewing(renewing.abort_handle())))
+            let path = self.path(LOCK);
+            let lease = Lease::new(Arc::clone(&self.store), path.clone());
+            let held = lease.acquire().await.map_err(|error| self.failed(LOCK, error))?;
+            let held = held.ok_or_else(|| Error::InUse(self.name.clone()))?;
+            let error = match lease.ignored_condition().await {
+                Ok(None) => return Ok(FileLock::new(lease.keep(held, Arc::clone(&self.renewed)))),
+                Ok(Some(header)) => Error::Unconditional { name: self.name.clone(), header },
+                Err(error) => self.failed(LOCK, error),
+            };
+            // The next writer takes the lock over if this fails.
+            let _ = self.store.delete(&path).await;
+            Err(error)
         }
         .boxed()
     }
@@ -231,7 +207,7 @@ impl Place for Objects {
         async move {
             // If it stays, it is taken over after a while.
             let _ = self.remove(LOCK).await;
-            *self.owned.lock().expect("no code under this lock panics") = None;
+            *self.renewed.lock().expect("no code under this lock panics") = None;
         }
         .boxed()
     }
@@ -239,7 +215,9 @@ impl Place for Objects {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::TryStreamExt as _;
     use object_store::memory::InMemory;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
 
@@ -268,6 +246,25 @@ mod tests {
         assert_eq!(all, ["some/prefix/LOCK", "some/prefix/backups/1", "some/prefix/pieces/2"]);
         a.unlock(lock).await;
         assert!(a.put("pieces/3", Vec::new()).await.is_err(), "who has no right writes nothing");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pin_protects_a_file_until_it_is_released_or_its_reader_dies() {
+        let [writer, reader] = two();
+        let _lock = writer.lock().await.unwrap();
+        for name in ["backups/1", "backups/2", "backups/11"] {
+            writer.put(name, b"manifest".to_vec()).await.unwrap();
+        }
+        let (first, second) = (reader.pin("backups/1").await, reader.pin("backups/2").await);
+        sleep(10 * LEASE).await;
+        assert_eq!(writer.remove_unless_pinned("backups/1").await, Ok(false));
+        assert_eq!(writer.remove_unless_pinned("backups/11").await, Ok(true));
+        first.unwrap().release().await;
+        assert_eq!(writer.remove_unless_pinned("backups/1").await, Ok(true));
+        drop(second);
+        assert_eq!(writer.remove_unless_pinned("backups/2").await, Ok(true));
+        assert_eq!(writer.list("backups").await.unwrap(), [""; 0]);
+        assert_eq!(writer.list(READERS).await.unwrap(), [""; 0]);
     }
 
     #[tokio::test(start_paused = true)]

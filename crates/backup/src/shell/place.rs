@@ -46,6 +46,35 @@ pub trait Place: fmt::Debug + Send + Sync {
         drop(lock);
         ready(()).boxed()
     }
+
+    /// Protects a file from [`Place::remove_unless_pinned`]. The caller needs no lock, and must check afterwards that the file
+    /// still exists. A pin ends when it is released, or soon after its process dies.
+    fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>>;
+
+    /// Removes a file unless it is pinned. Returns whether the file is gone.
+    fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>>;
+}
+
+/// A reader's protection of one file.
+pub struct Pin {
+    /// Owns the protection, and ends it when polled.
+    release: BoxFuture<'static, ()>,
+}
+
+impl Pin {
+    pub(super) fn new(release: impl Future<Output = ()> + Send + 'static) -> Pin {
+        Pin { release: release.boxed() }
+    }
+
+    pub(super) async fn release(self) {
+        self.release.await;
+    }
+}
+
+impl fmt::Debug for Pin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Pin")
+    }
 }
 
 /// A folder.
@@ -133,6 +162,17 @@ impl Place for Folder {
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
         self.run(name, |fs, path| match fs.remove(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        })
+    }
+
+    fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>> {
+        self.run(name, |fs, path| fs.pin(path).map(|lock| Pin::new(async move { drop(lock) })))
+    }
+
+    fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>> {
+        self.run(name, |fs, path| match fs.remove_unless_pinned(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
             removed => removed,
         })
     }

@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use runtime::{Clock as _, real::RealClock};
+use types::ClusterId;
 
 use super::Repository;
-use crate::{Manifest, Result, retention::plan};
+use crate::{
+    Manifest, Result,
+    retention::{expired, unreferenced},
+};
 
 /// What was removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,17 +20,30 @@ pub struct Pruned {
     pub pieces: usize,
     /// How many backups are left.
     pub left: usize,
+    /// The expired backups that were kept because a restore or verify is reading them.
+    pub in_use: Vec<String>,
+    /// The clusters that still have a backup, starting with the one that has the newest.
+    pub clusters: Vec<ClusterId>,
 }
 
-/// Removes the backups that are older than `keep`, but never the newest one, and what only they needed.
+/// Removes the backups older than `keep`, and the pieces that only they need. The newest backup of each cluster stays,
+/// unless the cluster is in `forgotten`.
 ///
 /// # Errors
 /// A backup can't be read: then nobody knows which pieces it needs, and nothing is removed.
-pub async fn prune(repository: &Repository, keep: Duration) -> Result<Pruned> {
-    repository.alone(remove(repository, keep)).await
+pub async fn prune(
+    repository: &Repository,
+    keep: Duration,
+    forgotten: &[ClusterId],
+) -> Result<Pruned> {
+    repository.alone(remove(repository, keep, forgotten)).await
 }
 
-async fn remove(repository: &Repository, keep: Duration) -> Result<Pruned> {
+async fn remove(
+    repository: &Repository,
+    keep: Duration,
+    forgotten: &[ClusterId],
+) -> Result<Pruned> {
     let oldest = RealClock::new().wall().saturating_sub(keep);
     let oldest_ms = u64::try_from(oldest.as_millis()).unwrap_or(u64::MAX);
     let mut backups: Vec<Manifest> = Vec::new();
@@ -40,18 +57,30 @@ async fn remove(repository: &Repository, keep: Duration) -> Result<Pruned> {
             false => left_behind.push(note.manifest.head.name()),
         }
     }
-    let plan = plan(&backups, &begun, &repository.pieces().await?, oldest_ms);
     left_behind.dedup();
     for name in &left_behind {
         repository.remove_unfinished(name).await?;
     }
     // First the backups, then their pieces: a kill in between leaves no backup without its pieces.
-    for name in &plan.backups {
-        repository.remove_manifest(name).await?;
+    let mut pruned = Pruned::default();
+    for backup in expired(&backups, oldest_ms, forgotten) {
+        let name = backup.head.name();
+        if repository.remove_manifest(&name).await? {
+            pruned.backups.push(name);
+        } else {
+            pruned.in_use.push(name);
+        }
     }
-    for &id in &plan.pieces {
+    // The names are sorted, as the backups are.
+    backups.retain(|backup| pruned.backups.binary_search(&backup.head.name()).is_err());
+    for id in unreferenced(repository.pieces().await?, backups.iter().chain(&begun)) {
         repository.remove_piece(id).await?;
+        pruned.pieces += 1;
     }
-    let left = backups.len() - plan.backups.len();
-    Ok(Pruned { backups: plan.backups, pieces: plan.pieces.len(), left })
+    for cluster in backups.iter().rev().map(|backup| backup.head.cluster) {
+        if !pruned.clusters.contains(&cluster) {
+            pruned.clusters.push(cluster);
+        }
+    }
+    Ok(Pruned { left: backups.len(), ..pruned })
 }

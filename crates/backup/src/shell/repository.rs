@@ -21,6 +21,16 @@ pub struct Repository {
     place: Arc<dyn Place>,
 }
 
+/// The backups that a restore can choose from.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Candidates {
+    /// The newest readable backup of each cluster, newest first.
+    pub newest: Vec<Manifest>,
+    /// The name and error of the newest backup whose manifest is unreadable. Its cluster is unknown.
+    pub unreadable: Option<(String, Error)>,
+}
+
 /// Sections of a backup that is under way, or was cut short.
 #[derive(Clone, Debug)]
 pub(super) struct Unfinished {
@@ -44,14 +54,41 @@ impl Repository {
         done
     }
 
+    /// Runs `work` while no prune can remove the backup `name`.
+    ///
+    /// A reader that cannot pin the backup, such as one with read-only S3 credentials, runs unprotected.
+    pub(super) async fn pinned<T>(
+        &self,
+        name: &str,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let path = format!("{BACKUPS}/{name}");
+        let pin = self.place.pin(&path).await.ok();
+        let check = async || match self.place.get(&path).await? {
+            Some(_) => Ok(()),
+            None => Err(Error::NotFound(format!("backup {name} was pruned"))),
+        };
+        let done = async {
+            check().await?;
+            match work.await {
+                Err(corrupt @ Error::Damaged { .. }) => check().await.and(Err(corrupt)),
+                done => done,
+            }
+        };
+        let done = done.await;
+        if let Some(pin) = pin {
+            pin.release().await;
+        }
+        done
+    }
+
     /// The names of all backups, oldest first.
     ///
     /// # Errors
     /// The place can't be read.
     pub async fn names(&self) -> Result<Vec<String>> {
         let mut names = self.place.list(BACKUPS).await?;
-        // Backups are called after their time. People put other files beside them.
-        names.retain(|name| name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-'));
+        names.retain(|name| is_backup_name(name));
         names.sort();
         Ok(names)
     }
@@ -70,6 +107,33 @@ impl Repository {
                 None => format!("{place} has no backup"),
             })
         })
+    }
+
+    /// Finds the newest backup of each cluster, among those whose name starts with `wanted`.
+    ///
+    /// # Errors
+    /// No backup matches, or the storage cannot be read.
+    pub async fn candidates(&self, wanted: Option<&str>) -> Result<Candidates> {
+        self.find(wanted).await?;
+        let mut found = Candidates::default();
+        let names = self.names().await?.into_iter().rev();
+        for name in names.filter(|name| name.starts_with(wanted.unwrap_or(""))) {
+            match self.manifest(&name).await {
+                Ok(manifest) => {
+                    if found.newest.iter().all(|newer| newer.head.cluster != manifest.head.cluster)
+                    {
+                        found.newest.push(manifest);
+                    }
+                }
+                // A concurrent prune has removed the backup.
+                Err(Error::NotFound(_)) => {}
+                Err(error @ (Error::Damaged { .. } | Error::Newer { .. })) => {
+                    found.unreadable.get_or_insert((name, error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
     }
 
     /// What a backup consists of.
@@ -96,8 +160,9 @@ impl Repository {
         self.place.put(&name, manifest.encode()).await
     }
 
-    pub(super) async fn remove_manifest(&self, name: &str) -> Result<()> {
-        self.place.remove(&format!("{BACKUPS}/{name}")).await
+    /// Removes a manifest unless a reader has pinned it. Returns whether the manifest is gone.
+    pub(super) async fn remove_manifest(&self, name: &str) -> Result<bool> {
+        self.place.remove_unless_pinned(&format!("{BACKUPS}/{name}")).await
     }
 
     /// The pieces that are there, whole or not.
@@ -132,7 +197,9 @@ impl Repository {
     /// What is left of backups that are not finished. A damaged note only costs that its sections are read again.
     pub(super) async fn unfinished(&self, of: Option<ClusterId>) -> Result<Vec<Unfinished>> {
         let mut found = Vec::new();
-        for name in self.place.list(UNFINISHED).await? {
+        let is_note =
+            |name: &String| name.split_once('.').is_some_and(|(of, _)| is_backup_name(of));
+        for name in self.place.list(UNFINISHED).await?.into_iter().filter(is_note) {
             let Some(file) = self.place.get(&format!("{UNFINISHED}/{name}")).await? else {
                 continue;
             };
@@ -167,6 +234,12 @@ impl Repository {
         }
         Ok(())
     }
+}
+
+/// Whether `name` has the form `20260131-081500-123`. Users put other files, and other repositories, beside the manifests.
+fn is_backup_name(name: &str) -> bool {
+    let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit()).then_some(part.len());
+    name.split('-').map(digits).eq([Some(8), Some(6), Some(3)])
 }
 
 fn piece_name(id: PieceId) -> String {

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use client::{Client, ClusterState, LastingPair};
+use client::{Client, ClusterState, LastingPair, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, key::display};
@@ -15,7 +15,8 @@ use super::{
     Progress, Repository,
     patience::insist,
     walk::{Source, Walk},
-    write::write,
+    whole_cluster,
+    write::{write, write_missing},
 };
 use crate::{
     Error, Manifest, Result, Space, Target,
@@ -33,9 +34,21 @@ pub struct RestoreOptions {
     pub target: Target,
     /// Restores only this keyspace. A prefix in `target` without a keyspace applies to `DEFAULT`.
     pub keyspace: Option<String>,
-    /// Makes the keys there exactly what they were: what is there otherwise is replaced, what the backup does not have is
-    /// removed. Without it such data are an error.
-    pub overwrite: bool,
+    /// What happens to keys that differ from the backup.
+    pub on_conflict: OnConflict,
+}
+
+/// How a restore treats a key that has another value in the backup, or is not in the backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnConflict {
+    /// Fails before the first write.
+    #[default]
+    Fail,
+    /// Keeps the key. The restore writes only keys that do not exist.
+    Keep,
+    /// Replaces or deletes the key, so that the cluster ends up equal to the backup.
+    Overwrite,
 }
 
 /// What was restored.
@@ -62,7 +75,18 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreDone> {
-    let (client, state) = (&client.with_full_keys(), client.cluster_state().await?);
+    let work = restore_pinned(client, repository, manifest, options, progress);
+    repository.pinned(&manifest.head.name(), work).await
+}
+
+async fn restore_pinned(
+    client: &Client,
+    repository: &Repository,
+    manifest: &Manifest,
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<RestoreDone> {
+    let (state, client) = &whole_cluster(client).await?;
     let keyspaces = match state.api_mode {
         ApiMode::V2 => Some(client.keyspaces().await?),
         ApiMode::V1 | ApiMode::V1Ttl => None,
@@ -84,7 +108,10 @@ pub async fn restore(
     for Route { kind, source, target } in &plan.routes {
         tasks.extend(select(&steps, *kind, source).into_iter().map(|step| (step, target)));
     }
-    let kinds = run.kinds(state, &tasks).await?;
+    if options.on_conflict == OnConflict::Keep {
+        tasks.retain(|(step, _)| step.piece.is_some());
+    }
+    let kinds = run.kinds(*state, &tasks).await?;
     tasks.retain(|(step, _)| kinds.contains(&step.space.kind()));
     // A missing piece fails the restore before its first write.
     let there = repository.pieces().await?;
@@ -93,7 +120,7 @@ pub async fn restore(
         repository.pairs(missing).await?;
     }
     progress.expect(tasks.len());
-    if !options.overwrite {
+    if options.on_conflict == OnConflict::Fail {
         progress.expect(tasks.len());
         run.all(&tasks, Pass::Look).await?;
     }
@@ -197,8 +224,10 @@ impl Run<'_> {
             let of_page = std::iter::from_fn(|| wanted.next_if(is_before)).collect();
             let changes = changes(of_page, &page.pairs, RealClock::new().wall_ms());
             match changes.foreign {
-                Some(key) if !self.options.overwrite => return Err(Error::Occupied(key)),
-                _ if pass == Pass::Write => self.write(step.space, changes).await?,
+                Some(key) if self.options.on_conflict == OnConflict::Fail => {
+                    return Err(Error::Occupied(key));
+                }
+                _ if pass == Pass::Write => self.write(step.space, changes, &page.pairs).await?,
                 _ => {}
             }
         }
@@ -217,10 +246,21 @@ impl Run<'_> {
         Ok(renamed.collect())
     }
 
-    async fn write(&self, space: Space, Changes { puts, deletes, .. }: Changes) -> Result<()> {
-        let (written, removed) = (puts.len() as u64, deletes.len() as u64);
+    /// Applies the changes to a page that holds the pairs `there`.
+    async fn write(&self, space: Space, changes: Changes, there: &[Pair]) -> Result<()> {
+        let Changes { mut puts, deletes, .. } = changes;
+        let keeps = self.options.on_conflict == OnConflict::Keep;
+        if keeps {
+            puts.retain(|put| there.binary_search_by(|pair| pair.key.cmp(&put.key)).is_err());
+        }
         let bytes = puts.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        write(self.client, space, puts, deletes).await?;
+        let (written, removed) = if keeps {
+            (write_missing(self.client, space, puts).await?, 0)
+        } else {
+            let counts = (puts.len() as u64, deletes.len() as u64);
+            write(self.client, space, puts, deletes).await?;
+            counts
+        };
         self.written.fetch_add(written, Ordering::Relaxed);
         self.removed.fetch_add(removed, Ordering::Relaxed);
         self.progress.moved(bytes as u64);

@@ -7,8 +7,8 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::TryFutureExt as _;
-use http_body_util::BodyExt as _;
+use futures_util::{TryFutureExt as _, stream};
+use http_body_util::{BodyExt as _, StreamBody};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::{
     client::legacy::{
@@ -37,6 +37,9 @@ pub const SCHEME: &str = "s3://";
 /// How long a server may take to begin its answer, an upload included.
 const ANSWER: Duration = Duration::from_secs(60);
 
+/// How long a response body may stall. The client then requests the rest of the object again.
+const STALL: Duration = Duration::from_secs(20);
+
 /// How long a connection may take.
 const CONNECT: Duration = Duration::from_secs(5);
 
@@ -46,6 +49,15 @@ impl Objects {
     /// # Errors
     /// The name makes no sense, or variables are missing.
     pub fn s3(name: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Objects> {
+        Objects::s3_over(name, variable, connect)
+    }
+
+    /// Like [`Objects::s3`], but `connect` makes the HTTP client for an endpoint.
+    fn s3_over(
+        name: &str,
+        variable: impl Fn(&str) -> Option<String>,
+        connect: impl FnOnce(&str) -> Result<HttpClient, String>,
+    ) -> Result<Objects> {
         let failed = |reason: String| Error::Place { name: name.to_owned(), reason };
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let needed =
@@ -60,7 +72,7 @@ impl Objects {
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         let endpoint = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let connector = Connector::new(&endpoint).map_err(failed)?;
+        let connector = Connector(HttpClient::new(Timeouts(connect(&endpoint).map_err(failed)?)));
 
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
@@ -82,26 +94,28 @@ impl Objects {
 #[derive(Debug)]
 struct Connector(HttpClient);
 
-impl Connector {
-    /// To that of a URL.
-    fn new(endpoint: &str) -> Result<Connector, String> {
-        let unusable = || format!("AWS_ENDPOINT_URL has to be a URL, not {endpoint}");
-        let uri: http::Uri = endpoint.parse().map_err(|_| unusable())?;
-        let server = uri.authority().ok_or_else(unusable)?.clone();
-        let mut tcp = HttpConnector::new();
-        tcp.set_connect_timeout(Some(CONNECT));
-        tcp.set_nodelay(true);
-        Ok(Connector(match uri.scheme_str() {
-            Some("http") => client(server, tcp),
-            Some("https") => {
-                tcp.enforce_http(false);
-                let tls = HttpsConnectorBuilder::new()
-                    .with_provider_and_native_roots(tls::provider())
-                    .map_err(|error| format!("no trusted authorities: {error}"))?;
-                client(server, tls.https_only().enable_http1().wrap_connector(tcp))
-            }
-            _ => return Err(unusable()),
-        }))
+/// An HTTP client for the server at the URL `endpoint`.
+fn connect(endpoint: &str) -> Result<HttpClient, String> {
+    let unusable = || format!("AWS_ENDPOINT_URL has to be a URL, not {endpoint}");
+    let uri: http::Uri = endpoint.parse().map_err(|_| unusable())?;
+    let server = uri.authority().ok_or_else(unusable)?.clone();
+    let mut tcp = HttpConnector::new();
+    tcp.set_connect_timeout(Some(CONNECT));
+    tcp.set_nodelay(true);
+    match uri.scheme_str() {
+        Some("http") => Ok(client(server, tcp)),
+        Some("https") => {
+            tcp.enforce_http(false);
+            let tls = HttpsConnectorBuilder::new()
+                .with_provider_and_native_roots(tls::provider())
+                .map_err(|error| {
+                    format!(
+                        "found no trusted CA certificates (is ca-certificates installed?): {error}"
+                    )
+                })?;
+            Ok(client(server, tls.https_only().enable_http1().wrap_connector(tcp)))
+        }
+        _ => Err(unusable()),
     }
 }
 
@@ -132,6 +146,8 @@ enum Refusal {
     Elsewhere(String),
     #[error("no answer within {} s", ANSWER.as_secs())]
     Silent,
+    #[error("the response stalled for {} s", STALL.as_secs())]
+    Stalled,
 }
 
 #[async_trait]
@@ -151,52 +167,30 @@ where
             };
             HttpError::new(kind, error)
         });
-        let silent = |_| HttpError::new(HttpErrorKind::Timeout, Refusal::Silent);
-        let (head, body) = timeout(ANSWER, answer).await.map_err(silent)??.into_parts();
+        let (head, body) = answer.await?.into_parts();
         let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error));
         Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body)))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Limits the wait for a response's head, and for each frame of its body.
+#[derive(Debug)]
+struct Timeouts(HttpClient);
 
-    const KEYS: [(&str, &str); 2] =
-        [("AWS_ACCESS_KEY_ID", "some"), ("AWS_SECRET_ACCESS_KEY", "secret")];
-
-    fn place(name: &str, variables: &[(&str, &str)]) -> Result<Objects> {
-        Objects::s3(name, |wanted| {
-            let found = variables.iter().find(|(name, _)| *name == wanted)?;
-            Some(found.1.to_owned())
-        })
-    }
-
-    #[test]
-    fn a_place_has_a_bucket_a_prefix_and_both_keys() {
-        let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:1/");
-        let variables = [&KEYS[..], &[endpoint]].concat();
-        for name in ["s3://bucket", "s3://bucket/", "s3://bucket/a/b/"] {
-            assert!(place(name, &variables).is_ok(), "{name}");
-        }
-        for name in ["s3://", "s3:///a", "s3://bucket/a//b", "bucket"] {
-            assert!(place(name, &variables).is_err(), "{name}");
-        }
-        for missing in 0..2 {
-            let error = place("s3://bucket", &[KEYS[1 - missing], endpoint]).unwrap_err();
-            assert_eq!(error.to_string(), format!("s3://bucket: {} is not set", KEYS[missing].0));
-        }
-        for endpoint in ["127.0.0.1:1", "ftp://127.0.0.1", "/a"] {
-            let variables = [&KEYS[..], &[("AWS_ENDPOINT_URL", endpoint)]].concat();
-            assert!(place("s3://bucket", &variables).is_err(), "{endpoint}");
-        }
-    }
-
-    #[tokio::test]
-    async fn no_other_server_is_spoken_to() {
-        let Connector(http) = Connector::new("http://127.0.0.1:1").unwrap();
-        let request = http::Request::get("http://127.0.0.1:2/a").body(HttpRequestBody::empty());
-        let error = http.execute(request.unwrap()).await.unwrap_err();
-        assert!(error.to_string().contains("127.0.0.1:2/a is not the server that was named"));
+#[async_trait]
+impl HttpService for Timeouts {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let silent = |_| HttpError::new(HttpErrorKind::Timeout, Refusal::Silent);
+        let response = timeout(ANSWER, self.0.execute(request)).await.map_err(silent)??;
+        let (head, body) = response.into_parts();
+        let frames = stream::try_unfold(body, |mut body| async move {
+            let stalled = |_| HttpError::new(HttpErrorKind::Timeout, Refusal::Stalled);
+            let frame = timeout(STALL, body.frame()).await.map_err(stalled)?.transpose()?;
+            Ok(frame.map(|frame| (frame, body)))
+        });
+        Ok(HttpResponse::from_parts(head, HttpResponseBody::new(StreamBody::new(frames))))
     }
 }
+
+#[cfg(test)]
+mod tests;

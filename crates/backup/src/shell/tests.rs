@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use client::LastingPair;
+use client::{Keyspace, KeyspaceState, LastingPair};
 use runtime::{Fs as _, Rng, sim::SimFs};
 use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, typed};
 
@@ -118,6 +118,29 @@ async fn backups_of_format_1_are_read_and_written() {
     pairs[1..].iter().for_each(|pair| assert_eq!(cutter.push(pair), None));
     let cut = cutter.finish().unwrap();
     assert_eq!(Some(&cut.piece()), manifest.pieces().nth(1));
+}
+
+#[test]
+fn manifests_of_format_2_are_read_and_written() {
+    let file = include_str!("../../tests/golden/format-2.txt").lines().last().unwrap();
+    let file = typed::bytes::from_hex(file).unwrap();
+    let mut expected = Manifest::new(Head::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
+    let section = |space, start: &'static str, end: &'static str| Section {
+        space,
+        range: KeyRange::new(start, end),
+        read_at_ms: 0,
+        pieces: Vec::new(),
+    };
+    expected.extend(
+        [("m", "n"), ("t", "u"), ("x", "y")].map(|(start, end)| section(Space::Txn, start, end)),
+    );
+    expected.extend(Space::RAW.map(|space| section(space, "r", "s")));
+    let mut shop = Keyspace::new(5, "shop");
+    shop.state = KeyspaceState::Disabled;
+    shop.config.insert("owner".to_owned(), "sales".to_owned());
+    expected.keyspaces = vec![Keyspace::new(0, "DEFAULT"), shop];
+    assert_eq!(Manifest::decode(&file).unwrap(), expected);
+    assert_eq!((expected.flaw(), expected.encode()), (None, file));
 }
 
 fn place(disk: &SimFs) -> Repository {

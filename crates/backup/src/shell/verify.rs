@@ -43,49 +43,76 @@ pub async fn verify(
     backups: &[String],
     progress: &Progress,
 ) -> Result<Verified> {
-    let mut verified = Verified { backups: backups.len(), ..Verified::default() };
-    let mut pieces: BTreeMap<PieceId, (Piece, Vec<String>)> = BTreeMap::new();
+    let mut run =
+        Run { repository, progress, verified: Verified::default(), read: BTreeMap::new() };
     for name in backups {
-        let damage = |what| Damage { what, piece: None, backups: vec![name.clone()] };
+        match repository.pinned(name, run.backup(name)).await {
+            Ok(()) => run.verified.backups += 1,
+            // A concurrent prune has removed the backup, which is not corruption.
+            Err(Error::NotFound(_)) if 1 < backups.len() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    run.verified.pieces = run.read.len();
+    Ok(run.verified)
+}
+
+struct Run<'a> {
+    repository: &'a Repository,
+    progress: &'a Progress,
+    verified: Verified,
+    /// The pieces read so far. A corrupt piece has its index in `verified.damaged`.
+    read: BTreeMap<PieceId, Option<usize>>,
+}
+
+impl Run<'_> {
+    /// Checks a manifest, and those of its pieces that no earlier backup shares.
+    async fn backup(&mut self, name: &str) -> Result<()> {
+        let Run { repository, progress, verified, read } = self;
+        let damage = |what, piece| Damage { what, piece, backups: vec![name.to_owned()] };
         let manifest = match repository.manifest(name).await {
             Ok(manifest) => manifest,
             Err(what @ Error::Damaged { .. }) => {
-                verified.damaged.push(damage(what));
-                continue;
+                verified.damaged.push(damage(what, None));
+                return Ok(());
             }
             Err(error) => return Err(error),
         };
         if let Some(flaw) = manifest.flaw() {
-            let what = flaw.to_owned();
-            verified.damaged.push(damage(Error::Damaged { name: name.clone(), what }));
+            let what = Error::Damaged { name: name.to_owned(), what: flaw.to_owned() };
+            verified.damaged.push(damage(what, None));
         }
-        for piece in manifest.pieces() {
-            let (_, users) = pieces.entry(piece.id).or_insert_with(|| (piece.clone(), Vec::new()));
-            if users.last() != Some(name) {
-                users.push(name.clone());
+        let pieces: BTreeMap<PieceId, &Piece> = manifest.pieces().map(|p| (p.id, p)).collect();
+        let mut unread = Vec::new();
+        for (id, piece) in pieces {
+            match read.get(&id) {
+                Some(Some(index)) => verified.damaged[*index].backups.push(name.to_owned()),
+                Some(None) => {}
+                None => unread.push(piece),
             }
         }
-    }
-    progress.expect(pieces.len());
-    verified.pieces = pieces.len();
-    verified.bytes = pieces.values().map(|(piece, _)| piece.bytes).sum();
-    let read = stream::iter(pieces).map(|(id, (piece, backups))| async move {
-        let read = repository.pairs(&piece).await;
-        progress.step();
-        progress.moved(piece.bytes);
-        (id, backups, read.err())
-    });
-    let mut read = read.buffer_unordered(READERS);
-    while let Some((id, backups, error)) = read.next().await {
-        match error {
-            None => {}
-            Some(what @ Error::Damaged { .. }) => {
-                verified.damaged.push(Damage { what, piece: Some(id), backups });
-            }
-            Some(error) => return Err(error),
+        progress.expect(unread.len());
+        let results =
+            stream::iter(unread).map(async |piece| (piece, repository.pairs(piece).await.err()));
+        let mut results = results.buffer_unordered(READERS);
+        while let Some((piece, error)) = results.next().await {
+            progress.step();
+            progress.moved(piece.bytes);
+            let index = match error {
+                None => None,
+                Some(what @ Error::Damaged { .. }) => {
+                    // Without a pin, the piece may be missing because its backup was just pruned.
+                    repository.manifest(name).await?;
+                    verified.damaged.push(damage(what, Some(piece.id)));
+                    Some(verified.damaged.len() - 1)
+                }
+                Some(error) => return Err(error),
+            };
+            verified.bytes += piece.bytes;
+            read.insert(piece.id, index);
         }
+        Ok(())
     }
-    Ok(verified)
 }
 
 impl Verified {
@@ -99,7 +126,7 @@ impl Verified {
             for Damage { piece, backups, .. } in &self.damaged {
                 match piece {
                     Some(id) => repository.remove_piece(*id).await?,
-                    None => repository.remove_manifest(&backups[0]).await?,
+                    None => drop(repository.remove_manifest(&backups[0]).await?),
                 }
             }
             Ok(self.damaged.len())

@@ -1,18 +1,25 @@
-//! Writes pairs into a cluster. Doing it twice does no harm, so that everything is tried until it is known to be done.
+//! Writes pairs into a cluster. Every write is idempotent, so it is retried until it is known to have succeeded.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, LastingPair, Pair, TxnClient, chunks};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
-use types::{Bytes, Cf, Code, key::display};
+use types::{Bytes, Code, key::display};
 
 use super::patience::insist;
 use crate::{Result, Space};
 
-/// Sets the keys of `puts`, and removes those of `deletes`: not at once, but in parts that suit the cluster.
+/// Concurrent compare-and-swap requests of one [`write_missing`]. Concurrent writes share an fsync.
+const SWAPS: usize = 32;
+
+/// A key with its new value, or with `None` to delete it.
+type Mutation = (Bytes, Option<Bytes>);
+
+/// Sets the keys of `puts` and deletes those of `deletes`, in batches.
 ///
 /// # Errors
-/// A part may be done. Nothing is if a transactional pair should end: none of them do.
+/// Some batches may have been written. Nothing is written if a transactional pair has an expiry time.
 pub async fn write(
     client: &Client,
     space: Space,
@@ -20,47 +27,18 @@ pub async fn write(
     deletes: Vec<Bytes>,
 ) -> Result<()> {
     let Space::Raw(cf) = space else {
-        if let Some(pair) = puts.iter().find(|pair| pair.expire_at_ms.is_some()) {
-            let message =
-                format!("{} should end, and transactional keys never do", display(&pair.key));
-            return Err(client::Error::refused(Code::TtlNotEnabled, message).into());
-        }
-        let puts = puts.into_iter().map(|pair| (pair.key, Some(pair.value)));
-        let mut changes: Vec<(Bytes, Option<Bytes>)> =
-            puts.chain(deletes.into_iter().map(|key| (key, None))).collect();
-        // Neighbours are in one region, which commits them in one phase.
-        changes.sort_by(|a, b| a.0.cmp(&b.0));
-        let size = |(key, value): &(Bytes, Option<Bytes>)| {
-            key.len() + value.as_ref().map_or(0, Bytes::len)
-        };
         let txns = client.txn();
-        for part in chunks(changes, size) {
-            // Who was in its way is not in that of the next one.
-            insist(async || commit(&txns, &part).await).await?;
+        for batch in batches(puts, deletes)? {
+            insist(async || commit(&txns, &batch).await).await?;
         }
         txns.idle().await;
         return Ok(());
     };
-    write_raw(client, cf, puts, deletes).await
-}
-
-async fn write_raw(
-    client: &Client,
-    cf: Cf,
-    puts: Vec<LastingPair>,
-    deletes: Vec<Bytes>,
-) -> Result<()> {
     let raw = client.raw().with_cf(cf);
-    // A request has one time to live for all its pairs, in whole seconds.
-    let now_ms = RealClock::new().wall_ms();
-    let mut by_seconds: BTreeMap<Option<u64>, Vec<Pair>> = BTreeMap::new();
-    for LastingPair { key, value, expire_at_ms } in puts {
-        let seconds = expire_at_ms.map(|at| at.saturating_sub(now_ms).div_ceil(1000).max(1));
-        by_seconds.entry(seconds).or_default().push(Pair { key, value });
-    }
-    for (seconds, pairs) in by_seconds {
-        let ttl = seconds.map(Duration::from_secs);
-        insist(async || raw.batch_put(pairs.iter().cloned(), ttl).await).await?;
+    let with_ttl =
+        |pair: &LastingPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
+    if !puts.is_empty() {
+        insist(async || raw.batch_put_with_ttls(puts.iter().map(with_ttl)).await).await?;
     }
     if !deletes.is_empty() {
         insist(async || raw.batch_delete(deletes.iter().cloned()).await).await?;
@@ -68,14 +46,82 @@ async fn write_raw(
     Ok(())
 }
 
-/// Commits changes in one transaction.
-async fn commit(txns: &TxnClient, changes: &[(Bytes, Option<Bytes>)]) -> Result<(), client::Error> {
+/// Sets only the keys that do not exist, and returns their number. It never overwrites a concurrent write.
+pub(super) async fn write_missing(
+    client: &Client,
+    space: Space,
+    puts: Vec<LastingPair>,
+) -> Result<u64> {
+    let mut written = 0;
+    let Space::Raw(cf) = space else {
+        let txns = client.txn();
+        for batch in batches(puts, Vec::new())? {
+            written += insist(async || commit_missing(&txns, &batch).await).await?;
+        }
+        txns.idle().await;
+        return Ok(written);
+    };
+    let raw = &client.raw().with_cf(cf);
+    let swaps = stream::iter(puts).map(async |pair| {
+        let (key, value) = (&pair.key, Some(&pair.value));
+        insist(async || raw.compare_and_swap(key.clone(), None, value.cloned(), ttl(&pair)).await)
+            .await
+    });
+    let mut swaps = swaps.buffer_unordered(SWAPS);
+    while let Some((is_swapped, _)) = swaps.try_next().await? {
+        written += u64::from(is_swapped);
+    }
+    Ok(written)
+}
+
+/// The time that a pair has left. Stores count in whole seconds, and a TTL of 0 would mean no expiry.
+fn ttl(pair: &LastingPair) -> Option<Duration> {
+    let left_ms = pair.expire_at_ms?.saturating_sub(RealClock::new().wall_ms());
+    Some(Duration::from_secs(left_ms.div_ceil(1000).max(1)))
+}
+
+/// Groups transactional changes into batches of neighbouring keys. A batch within one region commits in one phase.
+fn batches(
+    puts: Vec<LastingPair>,
+    deletes: Vec<Bytes>,
+) -> Result<impl Iterator<Item = Vec<Mutation>>> {
+    if let Some(pair) = puts.iter().find(|pair| pair.expire_at_ms.is_some()) {
+        let message = format!(
+            "{} has an expiry time, but transactional keys never expire",
+            display(&pair.key)
+        );
+        return Err(client::Error::refused(Code::TtlNotEnabled, message).into());
+    }
+    let puts = puts.into_iter().map(|pair| (pair.key, Some(pair.value)));
+    let mut changes: Vec<Mutation> =
+        puts.chain(deletes.into_iter().map(|key| (key, None))).collect();
+    changes.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(chunks(changes, |(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)))
+}
+
+/// Commits a batch in one transaction.
+async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
     let mut txn = txns.begin().await?;
-    for (key, value) in changes {
+    for (key, value) in batch {
         match value {
             Some(value) => txn.put(key.clone(), value.clone()).await?,
             None => txn.delete(key.clone()).await?,
         }
     }
     txn.commit().await.map(drop)
+}
+
+/// Commits the puts of a batch whose keys do not exist. A concurrent write to one of them causes a write conflict.
+async fn commit_missing(txns: &TxnClient, batch: &[Mutation]) -> client::Result<u64> {
+    let mut txn = txns.begin().await?;
+    let found = txn.batch_get(batch.iter().map(|(key, _)| key.clone())).await?;
+    let existing: BTreeSet<Bytes> = found.into_iter().map(|pair| pair.key).collect();
+    let mut written = 0;
+    for (key, value) in batch {
+        if let Some(value) = value.as_ref().filter(|_| !existing.contains(key)) {
+            txn.put(key.clone(), value.clone()).await?;
+            written += 1;
+        }
+    }
+    txn.commit().await.map(|_| written)
 }

@@ -1,6 +1,7 @@
 //! The machine's file system: `pread`, `pwrite`, `fdatasync`, `flock`.
 //!
-//! Nothing is cached and nothing is retried: what the kernel answers is what the caller gets.
+//! Nothing is cached and nothing is retried: what the kernel answers is what the caller gets. New files and directories are
+//! accessible only to their owner, because they hold the users' data.
 
 use std::{
     collections::BTreeSet,
@@ -8,7 +9,7 @@ use std::{
     io::{self, Write},
     os::{
         fd::AsRawFd,
-        unix::fs::{FileExt, MetadataExt},
+        unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
     process,
@@ -34,7 +35,7 @@ impl RealFs {
 
 impl Fs for RealFs {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(dir)
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -80,6 +81,32 @@ impl Fs for RealFs {
         // For people who find the lock taken. That it can't be written (a full disk) does not undo the lock.
         let _ = write_holder(&file);
         Ok(Some(FileLock::new((file, entry))))
+    }
+
+    fn pin(&self, path: &Path) -> io::Result<FileLock> {
+        let file = fs::File::open(path)?;
+        // This waits at most for one `remove_unless_pinned`.
+        flock(&file, FlockOperation::LockShared)?;
+        Ok(FileLock::new(file))
+    }
+
+    fn remove_unless_pinned(&self, path: &Path) -> io::Result<bool> {
+        // NFS grants an exclusive lock only on a file that is open for writing.
+        let writable = fs::OpenOptions::new().write(true).open(path);
+        let file = writable.or_else(|_| fs::File::open(path))?;
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => fs::remove_file(path).map(|()| true),
+            Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    // The default opens the file for writing, which fails on read-only media.
+    fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        match fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        }
     }
 }
 
@@ -135,7 +162,13 @@ pub fn write_out(file: &fs::File) -> io::Result<()> {
 }
 
 fn open_or_create(path: &Path) -> io::Result<fs::File> {
-    fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
+    fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)
 }
 
 /// The parent of `file.txt` is `""`, which the kernel does not take for the current folder.

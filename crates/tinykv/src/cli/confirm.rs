@@ -17,16 +17,22 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
             .with_remedy("run the same command with --yes")
             .with_exit(Exit::Refused)
     };
+    match prompt(&format!("{question} Type yes:"))?.as_deref() {
+        Some("yes") => Ok(()),
+        Some(_) => Err(refused("nothing was changed")),
+        None => Err(refused("nothing was changed: --yes is missing")),
+    }
+}
+
+/// Asks a question and returns the typed line. `None` if standard input is not a terminal.
+pub(super) fn prompt(question: &str) -> io::Result<Option<String>> {
     if !io::stdin().is_terminal() {
-        return Err(refused("nothing was changed: --yes is missing"));
+        return Ok(None);
     }
     let mut stderr = io::stderr().lock();
-    write!(stderr, "{question} Type yes: ")?;
+    write!(stderr, "{question} ")?;
     stderr.flush()?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    match answer.trim() == "yes" {
-        true => Ok(()),
-        false => Err(refused("nothing was changed")),
-    }
+    let mut typed = String::new();
+    io::stdin().read_line(&mut typed)?;
+    Ok(Some(typed.trim().to_owned()))
 }

@@ -13,11 +13,11 @@ use std::{
 };
 
 use backup::{
-    BackupDone, BackupOptions, Error, Extent, Folder, Place, Progress, Repository, RestoreDone,
-    RestoreOptions, Target, back_up, prune, restore, verify,
+    BackupDone, BackupOptions, Error, Extent, Folder, OnConflict, Pin, Place, Progress, Repository,
+    RestoreDone, RestoreOptions, Target, back_up, prune, restore, verify,
 };
 use client::{Client, Pair, Security, TimeToLive, dial::Way, scheduler::Scheduler};
-use futures_util::future::{BoxFuture, FutureExt as _, ready};
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use proto::{
     kvrpcpb::UnsafeDestroyRangeRequest, pdpb::UpdateGcSafePointRequest,
     tikvpb::tikv_client::TikvClient,
@@ -27,7 +27,7 @@ use tinykv::{ApiMode, Cf, Cluster};
 use types::{Bytes, Code, KeyRange};
 
 /// A cluster whose regions split after a few keys.
-async fn cluster(api: ApiMode) -> (Cluster, Client) {
+pub(crate) async fn cluster(api: ApiMode) -> (Cluster, Client) {
     let builder = Cluster::builder().api(api).configure(|config| {
         config.raftstore.split_region_check_tick_interval = Duration::from_millis(100);
         config.coprocessor.region_max_keys = 10;
@@ -38,7 +38,7 @@ async fn cluster(api: ApiMode) -> (Cluster, Client) {
     (cluster, client)
 }
 
-fn folder(dir: &Path) -> Repository {
+pub(crate) fn folder(dir: &Path) -> Repository {
     Repository::new(Arc::new(Folder::new(dir)))
 }
 
@@ -56,7 +56,7 @@ async fn bring_back(
     restore(client, repository, &manifest, &options, &Progress::default()).await
 }
 
-async fn put_all(client: &Client, pairs: &[(String, String)]) {
+pub(crate) async fn put_all(client: &Client, pairs: &[(String, String)]) {
     for part in pairs.chunks(50) {
         let mut txn = client.txn().begin().await.unwrap();
         for (key, value) in part {
@@ -71,7 +71,7 @@ async fn all(client: &Client) -> Vec<Pair> {
     txn.scan(KeyRange::all(), 10_000).await.unwrap()
 }
 
-fn numbered(count: usize, value: &str) -> Vec<(String, String)> {
+pub(crate) fn numbered(count: usize, value: &str) -> Vec<(String, String)> {
     (0..count).map(|number| (format!("key/{number:04}"), format!("{value}-{number}"))).collect()
 }
 
@@ -213,49 +213,65 @@ async fn raw_data_of_a_region_are_of_one_moment() {
     assert!(1 < seen.len(), "it was written meanwhile");
 }
 
-/// A place that fails for good after so many writes, as if the process were killed there.
-#[derive(Debug)]
-struct Mortal {
-    inner: Folder,
-    writes_left: AtomicUsize,
+/// A directory that calls a hook before each read and each write. An error from the hook fails the operation.
+pub(crate) struct Hooked<F>(pub(crate) Folder, pub(crate) F);
+
+/// The operation that a hook precedes.
+#[derive(Clone, Copy)]
+pub(crate) enum Access<'a> {
+    Read(&'a str),
+    Write,
 }
 
-impl Mortal {
-    fn lives(&self) -> bool {
-        let one_less = |left: usize| left.checked_sub(1);
-        self.writes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
+impl<F> std::fmt::Debug for Hooked<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
     }
 }
 
-fn dead<T: Send + 'static>() -> BoxFuture<'static, Result<T, Error>> {
-    let (name, reason) = ("killed".to_owned(), String::new());
-    ready(Err(Error::Place { name, reason })).boxed()
-}
-
-impl Place for Mortal {
+impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Place for Hooked<F> {
     fn name(&self) -> String {
-        self.inner.name()
+        self.0.name()
     }
 
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), Error>> {
-        if self.lives() { self.inner.put(name, bytes) } else { dead() }
+        ready(self.1(Access::Write)).and_then(|()| self.0.put(name, bytes)).boxed()
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, Error>> {
-        self.inner.get(name)
+        ready(self.1(Access::Read(name))).and_then(|()| self.0.get(name)).boxed()
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>, Error>> {
-        self.inner.list(folder)
+        self.0.list(folder)
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        if self.lives() { self.inner.remove(name) } else { dead() }
+        ready(self.1(Access::Write)).and_then(|()| self.0.remove(name)).boxed()
+    }
+
+    fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin, Error>> {
+        self.0.pin(name)
+    }
+
+    fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
+        ready(self.1(Access::Write)).and_then(|()| self.0.remove_unless_pinned(name)).boxed()
     }
 
     fn lock(&self) -> BoxFuture<'_, Result<FileLock, Error>> {
-        self.inner.lock()
+        self.0.lock()
     }
+}
+
+/// A repository whose writes fail after the first `writes`, as if the process were killed there.
+fn mortal(dir: &Path, writes: usize) -> Repository {
+    let done = AtomicUsize::new(0);
+    Repository::new(Arc::new(Hooked(Folder::new(dir), move |access: Access<'_>| match access {
+        Access::Write if writes <= done.fetch_add(1, Ordering::Relaxed) => {
+            Err(Error::Place { name: "killed".to_owned(), reason: String::new() })
+        }
+        _ => Ok(()),
+    })))
 }
 
 #[tokio::test]
@@ -269,9 +285,7 @@ async fn a_backup_that_was_cut_short_anywhere_is_none_until_it_is_gone_on_with()
     let mut cuts = 0;
     let done = loop {
         // One write more than the run before.
-        let (inner, writes_left) = (Folder::new(dir.path()), AtomicUsize::new(cuts));
-        let mortal = Repository::new(Arc::new(Mortal { inner, writes_left }));
-        match make(&client, &mortal).await {
+        match make(&client, &mortal(dir.path(), cuts)).await {
             Ok(done) => break done,
             Err(error) => assert_eq!(error.code(), Code::BackupStorage),
         }
@@ -312,9 +326,9 @@ async fn only_what_is_new_is_stored_and_only_what_nobody_needs_is_removed() {
     let second = make(&client, &repository).await.unwrap();
     assert!((1..=2).contains(&second.new_pieces), "{second:?}");
 
-    let kept = prune(&repository, Duration::from_secs(3600)).await.unwrap();
+    let kept = prune(&repository, Duration::from_secs(3600), &[]).await.unwrap();
     assert_eq!((kept.backups.len(), kept.left), (0, 2));
-    let pruned = prune(&repository, Duration::ZERO).await.unwrap();
+    let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_eq!((pruned.backups, pruned.left), (vec![first.name], 1));
     assert!(0 < pruned.pieces);
     let left = verify(&repository, &[second.name], &Progress::default()).await.unwrap();
@@ -389,7 +403,7 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
     assert_eq!(answer.into_inner().error, "");
     let (fourth, _) = backup().await;
     assert_eq!((fourth.extent, fourth.pairs), (Extent::Since(third.name), left as u64));
-    let pruned = prune(&repository, Duration::ZERO).await.unwrap();
+    let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_eq!(pruned.left, 1);
     assert_restorable(&client, &repository).await;
 
@@ -403,7 +417,7 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
     scheduler.update_gc_safe_point(request).await.unwrap();
     let (fifth, _) = backup().await;
     assert_eq!((fifth.extent, fifth.pairs), (Extent::Lapsed(fourth.name), left as u64));
-    prune(&repository, Duration::ZERO).await.unwrap();
+    prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_restorable(&client, &repository).await;
 }
 
@@ -509,7 +523,8 @@ async fn other_data_are_left_alone_unless_they_are_to_be_overwritten() {
     assert_eq!(txn.get("old/7").await.unwrap(), Some("first-7".into()));
     assert_eq!(txn.get("key/0007").await.unwrap(), Some("changed".into()));
 
-    let options = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
+    let options =
+        RestoreOptions { on_conflict: OnConflict::Overwrite, ..RestoreOptions::default() };
     let done = bring_back(&client, &repository, options).await.unwrap();
     assert_eq!(done, RestoreDone { written: 1, removed: 12, ..RestoreDone::default() });
     assert_eq!(all(&client).await, before);

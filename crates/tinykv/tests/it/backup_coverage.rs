@@ -53,9 +53,10 @@ impl Site {
         regions.into_iter().map(|info| info.region).collect()
     }
 
-    /// Writes a key into the only region. Returns whether the store accepted it.
+    /// Writes a key. Returns whether the store accepted it.
     async fn put(&mut self, family: &str, key: &Bytes, value: &Bytes, hours: u64) -> bool {
-        let region = self.regions().await.remove(0);
+        let (bound, mut regions) = (self.bound(key), self.regions().await.into_iter());
+        let region = regions.find(|region| region.range.contains(&bound)).unwrap();
         for version in VERSIONS {
             let (context, key, value) = (context(&region, version), key.clone(), value.clone());
             let is_accepted = if family == TXN {
@@ -83,14 +84,26 @@ impl Site {
         false
     }
 
+    /// A key in the form that region bounds have.
+    fn bound(&self, key: &Bytes) -> Bytes {
+        if self.is_encoded { key::encode(key) } else { key.clone() }
+    }
+
     async fn split_at(&self, keys: &[Bytes]) {
-        let bound = |key: &Bytes| if self.is_encoded { key::encode(key) } else { key.clone() };
-        let bounds: Vec<Bytes> = keys.iter().map(bound).collect();
+        let bounds: Vec<Bytes> = keys.iter().map(|key| self.bound(key)).collect();
         while self.client.split_regions(&bounds).await.unwrap() < 100 {}
     }
 
-    /// Reads every region, one first byte at a time.
     async fn contents(&mut self) -> Contents {
+        loop {
+            if let Some(contents) = self.read_regions().await {
+                return contents;
+            }
+        }
+    }
+
+    /// Reads every region, one first byte at a time. `None` after a region error, as during a split.
+    async fn read_regions(&mut self) -> Option<Contents> {
         let mut found = Contents::new();
         for region in self.regions().await {
             let bound = |bound: &Bytes| match self.is_encoded && !bound.is_empty() {
@@ -105,16 +118,16 @@ impl Site {
                     let context = context(&region, version);
                     // A v1 cluster holds one kind of data, but does not reject reads of the other.
                     let may_be_raw = !self.is_encoded || version == ApiVersion::V2;
-                    if may_be_raw && self.read_raw(&context, &range, &mut found).await {
+                    if may_be_raw && self.read_raw(&context, &range, &mut found).await? {
                         break;
                     }
                     if self.is_encoded {
-                        self.read_txn(context, &range, &mut found).await;
+                        self.read_txn(context, &range, &mut found).await?;
                     }
                 }
             }
         }
-        found
+        Some(found)
     }
 
     /// Returns whether the store holds raw data in this range.
@@ -123,7 +136,7 @@ impl Site {
         context: &Option<pb::Context>,
         range: &KeyRange,
         found: &mut Contents,
-    ) -> bool {
+    ) -> Option<bool> {
         for family in FAMILIES {
             let request = pb::RawScanRequest {
                 context: context.clone(),
@@ -133,10 +146,11 @@ impl Site {
                 cf: family.to_owned(),
                 ..Default::default()
             };
-            let Ok(response) = self.store.raw_scan(request).await else { return false };
+            let Ok(response) = self.store.raw_scan(request).await else { return Some(false) };
             let response = response.into_inner();
-            if response.region_error.is_some() || response.kvs.iter().any(|kv| kv.error.is_some()) {
-                return false;
+            response.region_error.is_none().then_some(())?;
+            if response.kvs.iter().any(|kv| kv.error.is_some()) {
+                return Some(false);
             }
             for pb::KvPair { key, value, .. } in response.kvs {
                 let (context, cf) = (context.clone(), family.to_owned());
@@ -145,7 +159,7 @@ impl Site {
                 found.insert((family, key), (value, (ttl + HOUR / 2) / HOUR));
             }
         }
-        true
+        Some(true)
     }
 
     async fn read_txn(
@@ -153,7 +167,7 @@ impl Site {
         context: Option<pb::Context>,
         range: &KeyRange,
         found: &mut Contents,
-    ) {
+    ) -> Option<()> {
         let request = pb::ScanRequest {
             context,
             start_key: range.start.clone(),
@@ -162,13 +176,11 @@ impl Site {
             version: self.client.timestamp().await.unwrap().0,
             ..Default::default()
         };
-        let response = self.store.kv_scan(request).await;
-        let pairs = response.into_iter().flat_map(|response| response.into_inner().pairs);
-        found.extend(
-            pairs
-                .filter(|pair| pair.error.is_none())
-                .map(|pair| ((TXN, pair.key), (pair.value, 0))),
-        );
+        let Ok(response) = self.store.kv_scan(request).await else { return Some(()) };
+        let pb::ScanResponse { region_error, pairs, .. } = response.into_inner();
+        let pairs = pairs.into_iter().filter(|pair| pair.error.is_none());
+        found.extend(pairs.map(|pair| ((TXN, pair.key), (pair.value, 0))));
+        region_error.is_none().then_some(())
     }
 }
 

@@ -18,6 +18,8 @@ pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliErr
             match repository.manifest(&name).await {
                 Ok(backup) => backups.push(backup),
                 Err(error @ Error::Damaged { .. }) => damaged.push(CliError::from(error)),
+                // A concurrent prune has removed the backup.
+                Err(Error::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }

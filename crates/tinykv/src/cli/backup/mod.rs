@@ -20,7 +20,7 @@ use backup::{
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
-use types::{Code, typed::ByteSize};
+use types::{ClusterId, Code, typed::ByteSize};
 
 use super::{
     CliError, Format, Global,
@@ -67,7 +67,7 @@ enum Action {
     },
     /// Read backups as a restore would, and say whether they are whole.
     Verify(verify::VerifyArgs),
-    /// Remove old backups, but never the newest one, and what only they needed.
+    /// Remove old backups. The newest backup of each cluster is always kept.
     Prune {
         /// The folder, or s3://BUCKET/PREFIX.
         #[arg(value_name = "DIR")]
@@ -75,6 +75,9 @@ enum Action {
         /// How old a backup may be, such as 7d.
         #[arg(long, value_name = "DURATION", value_parser = parse_keep)]
         keep: Duration,
+        /// Let the newest backup of this cluster expire too, because the cluster no longer exists.
+        #[arg(long, value_name = "ID")]
+        forget_cluster: Vec<u64>,
     },
 }
 
@@ -91,12 +94,28 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
     let text = match (args.action, args.dir) {
         (Some(Action::List { dir }), _) => return list::run(global, &existing(&dir)?),
         (Some(Action::Verify(args)), _) => return verify::run(global, &args),
-        (Some(Action::Prune { dir, keep }), _) => {
+        (Some(Action::Prune { dir, keep, forget_cluster }), _) => {
             let repository = existing(&dir)?;
-            let pruned = block_on(async { Ok(prune(&repository, keep).await?) })?;
+            let forgotten: Vec<ClusterId> = forget_cluster.into_iter().map(ClusterId).collect();
+            let pruned = block_on(async { Ok(prune(&repository, keep, &forgotten).await?) })?;
+            for name in &pruned.in_use {
+                output::warn(
+                    global,
+                    &format!("kept backup {name}: a restore or verify is reading it"),
+                );
+            }
+            for cluster in pruned.clusters.iter().skip(1).filter(|id| !forgotten.contains(id)) {
+                output::warn(
+                    global,
+                    &format!(
+                        "the newest backup of cluster {cluster} never expires; if that cluster no longer exists, \
+                     add --forget-cluster {cluster}"
+                    ),
+                );
+            }
             match global.output {
                 Format::Json => {
-                    let removed = json!({ "removed": pruned.backups, "pieces": pruned.pieces, "left": pruned.left });
+                    let removed = json!({ "removed": pruned.backups, "pieces": pruned.pieces, "left": pruned.left, "in_use": pruned.in_use });
                     format!("{removed}\n")
                 }
                 Format::Table | Format::Plain => format!(
@@ -224,6 +243,9 @@ impl From<backup::Error> for CliError {
                          then repeat the command",
                     )
             }
+            backup::Error::Unconditional { .. } => CliError::new(error.code(), error.to_string())
+                .with_cause("Without conditional writes, a concurrent prune could delete parts of a new backup.")
+                .with_remedy("upgrade the S3 server, or back up to a directory and copy the directory to S3"),
             backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
                 .with_cause("The backup holds keys for which this cluster has no matching keyspace.")
                 .with_remedy(
@@ -238,7 +260,7 @@ impl From<backup::Error> for CliError {
 mod tests {
     use backup::Head;
     use clap::Parser;
-    use types::{ApiMode, ClusterId, TimeStamp};
+    use types::{ApiMode, TimeStamp};
 
     use super::*;
 

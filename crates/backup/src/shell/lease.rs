@@ -1,0 +1,219 @@
+//! Leases in an object store: the writer's lock, and the pins of readers.
+//!
+//! A lease is an object that its owner rewrites every [`RENEWAL`]. No two clocks are compared. Another process watches the
+//! object for [`LEASE`], and treats the owner as dead if the object has not changed.
+//!
+//! A conditional write that fails may still have been applied. The response can be lost, and then the retry is rejected because
+//! of the first attempt. After any failure the owner therefore reads the object, and recognises its own token.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use object_store::{
+    Error as StoreError, ObjectStore, ObjectStoreExt as _, PutMode, Result, UpdateVersion,
+    path::Path,
+};
+use runtime::Rng;
+use tokio::{
+    task::AbortHandle,
+    time::{Instant, sleep, timeout},
+};
+
+/// How long a lease that does not change belongs to its owner.
+pub(super) const LEASE: Duration = Duration::from_secs(120);
+
+/// How often the owner renews a lease.
+const RENEWAL: Duration = Duration::from_secs(15);
+
+/// The timeout of one request without a large body. It is short enough that an unanswered renewal leaves time for the next one.
+pub(super) const REQUEST: Duration = Duration::from_secs(10);
+
+/// How often a request is sent before it counts as failed.
+const ATTEMPTS: usize = 3;
+
+/// When the last successful renewal was sent. `None` if the lease is not held.
+pub(super) type Renewed = Arc<Mutex<Option<Instant>>>;
+
+/// One process's claim on one object.
+#[derive(Debug)]
+pub(super) struct Lease {
+    store: Arc<dyn ObjectStore>,
+    path: Path,
+    /// The start of everything that this owner writes.
+    token: String,
+    /// The origin of the times that this owner writes.
+    epoch: Instant,
+}
+
+/// A version of the object that this owner wrote.
+pub(super) struct Held {
+    version: UpdateVersion,
+    sent: Instant,
+}
+
+/// The outcome of watching another process's lease.
+pub(super) enum Watched {
+    Released,
+    Renewed,
+    Abandoned(UpdateVersion),
+}
+
+/// Renews a lease until it is dropped.
+pub(super) struct Renewing(AbortHandle);
+
+impl Drop for Renewing {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("no response within {} s", .0.as_secs())]
+struct TimedOut(Duration);
+
+impl Lease {
+    pub(super) fn new(store: Arc<dyn ObjectStore>, path: Path) -> Lease {
+        let token = format!("process {} {:016x} ", std::process::id(), Rng::from_entropy().u64());
+        Lease { store, path, token, epoch: Instant::now() }
+    }
+
+    /// Takes the lease, at the latest after its owner has not renewed it for [`LEASE`]. `None` if the owner is alive.
+    pub(super) async fn acquire(&self) -> Result<Option<Held>> {
+        let (mut mode, mut failures) = (PutMode::Create, 0);
+        loop {
+            let error = match self.write(mode.clone()).await {
+                Ok(held) => return Ok(Some(held)),
+                Err(error) => error,
+            };
+            if !is_conflict(&error) && !matches!(error, StoreError::Generic { .. }) {
+                return Err(error);
+            }
+            match self.read_own().await {
+                Ok(Some(held)) => return Ok(Some(held)),
+                Ok(None) if failures < ATTEMPTS => failures += 1,
+                Ok(None) if is_conflict(&error) => return Ok(None),
+                Ok(None) | Err(_) => return Err(error),
+            }
+            if is_conflict(&error) {
+                mode = match watch(&*self.store, &self.path).await? {
+                    Watched::Released => PutMode::Create,
+                    Watched::Renewed => return Ok(None),
+                    Watched::Abandoned(version) => PutMode::Update(version),
+                };
+            }
+        }
+    }
+
+    /// Finds a precondition header that the server ignores. The caller holds the lease, so both writes must be rejected.
+    pub(super) async fn ignored_condition(&self) -> Result<Option<&'static str>> {
+        let stale = UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None };
+        for (header, mode) in
+            [("If-None-Match", PutMode::Create), ("If-Match", PutMode::Update(stale))]
+        {
+            match retrying(REQUEST, || self.put(mode.clone())).await {
+                Ok(_) => return Ok(Some(header)),
+                Err(error) if is_conflict(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Renews the lease in the background until another process takes it, and publishes each renewal in `renewed`.
+    pub(super) fn keep(self, mut held: Held, renewed: Renewed) -> Renewing {
+        let publish = move |sent| *renewed.lock().expect("no code under this lock panics") = sent;
+        publish(Some(held.sent));
+        let task = tokio::spawn(async move {
+            loop {
+                sleep(RENEWAL).await;
+                held = match self.write(PutMode::Update(held.version.clone())).await {
+                    Ok(next) => next,
+                    Err(_) => match self.read_own().await {
+                        Ok(Some(own)) => own,
+                        Ok(None) => return publish(None),
+                        Err(_) => continue,
+                    },
+                };
+                publish(Some(held.sent));
+            }
+        });
+        Renewing(task.abort_handle())
+    }
+
+    /// Writes the object once, within [`REQUEST`].
+    async fn write(&self, mode: PutMode) -> Result<Held> {
+        timeout(REQUEST, self.put(mode)).await.unwrap_or_else(|_| Err(timed_out(REQUEST)))
+    }
+
+    /// Writes the token and the time. The time changes the object's ETag, which shows watchers that the owner is alive.
+    async fn put(&self, mode: PutMode) -> Result<Held> {
+        let sent = Instant::now();
+        let text = format!("{}{}\n", self.token, (sent - self.epoch).as_millis());
+        let version = self.store.put_opts(&self.path, text.into(), mode.into()).await?.into();
+        Ok(Held { version, sent })
+    }
+
+    /// Reads the object. `None` if it is missing or has another owner.
+    async fn read_own(&self) -> Result<Option<Held>> {
+        let read = retrying(REQUEST, || async {
+            let found = self.store.get(&self.path).await?;
+            let meta = found.meta.clone();
+            Ok((UpdateVersion { e_tag: meta.e_tag, version: meta.version }, found.bytes().await?))
+        });
+        let (version, bytes) = match read.await {
+            Err(StoreError::NotFound { .. }) => return Ok(None),
+            read => read?,
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let millis = text.strip_prefix(&self.token).and_then(|time| time.trim().parse().ok());
+        Ok(millis.map(|millis| Held { version, sent: self.epoch + Duration::from_millis(millis) }))
+    }
+}
+
+/// Watches another process's lease until it is released, renewed or older than [`LEASE`].
+pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watched> {
+    let mut first = None;
+    loop {
+        let now = match retrying(REQUEST, || store.head(path)).await {
+            Err(StoreError::NotFound { .. }) => return Ok(Watched::Released),
+            now => now?,
+        };
+        let (e_tag, since) = first.get_or_insert_with(|| (now.e_tag.clone(), Instant::now()));
+        if *e_tag != now.e_tag {
+            return Ok(Watched::Renewed);
+        }
+        if LEASE <= since.elapsed() {
+            return Ok(Watched::Abandoned(UpdateVersion {
+                e_tag: now.e_tag,
+                version: now.version,
+            }));
+        }
+        sleep(RENEWAL / 3).await;
+    }
+}
+
+/// Sends an idempotent request, and repeats it if it takes longer than `limit` or fails without a verdict from the server.
+pub(super) async fn retrying<T, F>(limit: Duration, request: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let attempt =
+        || async { timeout(limit, request()).await.unwrap_or_else(|_| Err(timed_out(limit))) };
+    for _ in 1..ATTEMPTS {
+        match attempt().await {
+            Err(StoreError::Generic { .. }) => {}
+            result => return result,
+        }
+    }
+    attempt().await
+}
+
+fn timed_out(limit: Duration) -> StoreError {
+    StoreError::Generic { store: "S3", source: Box::new(TimedOut(limit)) }
+}
+
+fn is_conflict(error: &StoreError) -> bool {
+    matches!(error, StoreError::AlreadyExists { .. } | StoreError::Precondition { .. })
+}
