@@ -45,10 +45,31 @@ async fn a_scan_is_imported_and_a_wrong_line_is_named() {
         tinykv(&cluster, &["scan", "-o", "json"]).replace("\"a\"", "\"b\"") + "{\"key\":1}\n";
     let (code, out, said) = run(&cluster, &["import"], text.as_bytes());
     assert_eq!((code, out.as_str()), (Some(2), ""));
-    assert!(said.contains("standard input:2: key is no text"), "{said}");
+    assert!(said.contains("standard input:2: the object has no field value"), "{said}");
     assert!(said.contains("1 key before it"), "{said}");
     let ends = b"{\"key\":\"c\",\"value\":\"1\",\"expire_at_ms\":9000000000000}\n";
     let (code, _, said) = run(&cluster, &["import"], ends);
-    assert!(code == Some(7) && said.contains("transactional keys never do"), "{said}");
+    assert!(code == Some(7) && said.contains("transactional keys never expire"), "{said}");
     assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "a\t1\nb\t1\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_spreadsheet_is_imported_and_a_row_that_the_cluster_rejects_is_named() {
+    let cluster = Cluster::builder().start().await.unwrap();
+    let sheet = b"sep=;\r\nValue;Key\r\nC:\\new;Zo\xeb\r\n;\r\n";
+    let (code, out, warned) = run(&cluster, &["import", "--encoding", "windows-1252"], sheet);
+    assert_eq!((code, out.as_str()), (Some(0), "1 key imported\n"), "{warned}");
+    assert!(warned.contains("standard input:3: decoded backslash escapes"), "{warned}");
+    let (_, _, warned) = run(&cluster, &["import", "--encoding", "latin1", "--literal"], sheet);
+    assert_eq!(
+        (tinykv(&cluster, &["get", "Zoë"]), warned),
+        ("C:\\new\n".to_owned(), String::new())
+    );
+
+    let long = format!("{},1,", "k".repeat(10_000));
+    for (row, reason) in [(",1,", "key is empty"), (&long, "10000 bytes"), ("a,1,5", "no TTLs")] {
+        let text = format!("key,value,expire_at_ms\nfirst,1,\n{row}\n");
+        let (_, _, stderr) = run(&cluster, &["import"], text.as_bytes());
+        assert!(stderr.contains("standard input:3: ") && stderr.contains(reason), "{stderr}");
+    }
 }

@@ -22,7 +22,8 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<Replaced>)> {
     let permissions = match fs::metadata(&path) {
         Ok(found) if !found.is_file() => return Ok((File::create(&path)?, None)),
         Ok(found) => found.permissions(),
-        Err(_) => Permissions::from_mode(0o666),
+        // An export holds the users' data, so a new file is readable only by its owner.
+        Err(_) => Permissions::from_mode(0o600),
     };
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let folder = folder.unwrap_or(Path::new("."));

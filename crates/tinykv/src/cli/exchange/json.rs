@@ -1,17 +1,21 @@
-//! A pair as a JSON object on a line.
+//! Pairs as JSON objects. An export has one object per line. An import also accepts arrays and pretty-printed objects.
 
-use std::io::{self, BufRead, Read as _, Write};
+use std::{
+    collections::BTreeMap,
+    io::{self, BufRead, Write},
+};
 
 use client::LastingPair;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, value::RawValue};
 use types::{Bytes, typed};
 
-use super::{LINE_BYTES_MAX, Wrong};
+use super::import::{
+    BadRecord, EXPIRE_AT_MS, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, parse_expiry,
+};
 use crate::cli::output::json_bytes;
 
 const KEY: &str = "key";
 const VALUE: &str = "value";
-const EXPIRE_AT_MS: &str = "expire_at_ms";
 
 pub(super) fn write(out: &mut impl Write, pair: &LastingPair) -> io::Result<()> {
     let mut object = Map::new();
@@ -23,119 +27,215 @@ pub(super) fn write(out: &mut impl Write, pair: &LastingPair) -> io::Result<()> 
     writeln!(out, "{}", Value::Object(object))
 }
 
-/// The pairs of a text.
-pub(super) struct Lines<R> {
+/// The pairs of a JSON file. It holds one object in memory at a time, even within an array.
+pub(super) struct Objects<R> {
     input: R,
     line: u64,
-    is_over: bool,
+    /// The line on which the current array starts.
+    array: Option<u64>,
 }
 
-impl<R: BufRead> Lines<R> {
-    pub(super) fn new(input: R) -> Lines<R> {
-        Lines { input, line: 0, is_over: false }
+impl<R: BufRead> Objects<R> {
+    pub(super) fn new(input: R) -> Objects<R> {
+        Objects { input, line: 1, array: None }
     }
 
-    fn read(&mut self) -> Result<Option<LastingPair>, String> {
+    /// Skips to the opening brace of the next object. Returns false at the end of the input.
+    fn seek(&mut self) -> Result<bool, BadRecord> {
         loop {
-            let mut line = Vec::new();
-            let mut limited = self.input.by_ref().take(LINE_BYTES_MAX as u64 + 1);
-            limited.read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
-            if LINE_BYTES_MAX < line.len() {
-                return Err("the line is longer than the largest pair".to_owned());
+            let buffer = self.input.fill_buf().map_err(|error| BadRecord::new(self.line, error))?;
+            match (buffer, self.array) {
+                ([], None) => return Ok(false),
+                ([], Some(line)) => {
+                    return Err(BadRecord::new(
+                        line,
+                        "the array is never closed; is the file truncated?",
+                    ));
+                }
+                ([b'{', ..], _) => return Ok(true),
+                ([b'[', ..], None) => self.array = Some(self.line),
+                ([b']', ..], Some(_)) => self.array = None,
+                ([b'\n', ..], _) => self.line += 1,
+                ([b' ' | b'\t' | b'\r' | b',' | 0x1a, ..], _) => {}
+                _ => {
+                    let found = String::from_utf8_lossy(buffer);
+                    let found = excerpt(found.lines().next().unwrap_or_default());
+                    let reason = format!(
+                        "expected an object with the fields key and value, but found {found}"
+                    );
+                    return Err(BadRecord::new(self.line, reason));
+                }
             }
-            if line.is_empty() {
-                return Ok(None);
+            self.input.consume(1);
+        }
+    }
+
+    /// Reads up to the brace that closes the object. For invalid JSON it returns enough text for the parser to find the error.
+    fn object(&mut self) -> io::Result<Vec<u8>> {
+        let mut text = Vec::new();
+        let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);
+        loop {
+            let buffer = self.input.fill_buf()?;
+            let last = buffer.iter().position(|&byte| {
+                match (in_string, byte) {
+                    (true, b'\n') => return true,
+                    (true, _) if is_escaped => is_escaped = false,
+                    (true, b'\\') => is_escaped = true,
+                    (_, b'"') => in_string = !in_string,
+                    (false, b'{') => depth += 1,
+                    (false, b'}') => depth -= 1,
+                    _ => {}
+                }
+                depth == 0
+            });
+            let length = last.map_or(buffer.len(), |last| last + 1);
+            text.extend_from_slice(&buffer[..length]);
+            self.input.consume(length);
+            if last.is_some() || length == 0 {
+                return Ok(text);
             }
-            self.line += 1;
-            if !line.trim_ascii().is_empty() {
-                return parse(&line).map(Some);
+            if RECORD_BYTES_MAX < text.len() {
+                return Err(io::Error::other(
+                    "the object is larger than the largest pair; is a brace missing?",
+                ));
             }
         }
     }
 }
 
-impl<R: BufRead> Iterator for Lines<R> {
-    type Item = Result<LastingPair, Wrong>;
-
-    fn next(&mut self) -> Option<Result<LastingPair, Wrong>> {
-        if self.is_over {
-            return None;
+impl<R: BufRead> Records for Objects<R> {
+    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord> {
+        if !self.seek()? {
+            return Ok(None);
         }
-        let read = self.read();
-        self.is_over = !matches!(read, Ok(Some(_)));
-        read.map_err(|what| Wrong { line: self.line.max(1), what }).transpose()
+        let line = self.line;
+        let text = self.object().map_err(|error| BadRecord::new(line, error))?;
+        self.line += text.iter().filter(|&&byte| byte == b'\n').count() as u64;
+        let text = str::from_utf8(&text).map_err(|_| BadRecord::new(line, NOT_UTF8))?;
+        let fields = serde_json::from_str(text).map_err(|error| {
+            // The parser's position is relative to the object.
+            let message = error.to_string();
+            let message =
+                message.rsplit_once(" at line ").map_or(&*message, |(message, _)| message);
+            BadRecord::new(line, format!("the object that starts here is invalid JSON: {message}"))
+        })?;
+        let pair =
+            parse(fields, |name| warnings.add(line, &format!("ignored field {}", excerpt(name))));
+        Ok(Some((line, pair.map_err(|reason| BadRecord::new(line, reason))?)))
     }
 }
 
-fn parse(line: &[u8]) -> Result<LastingPair, String> {
-    let object: Map<String, Value> = serde_json::from_slice(line).map_err(|e| e.to_string())?;
-    let mut pair = (None, None);
-    let mut expire_at_ms = None;
-    for (name, value) in object {
+fn parse(
+    fields: BTreeMap<String, &RawValue>,
+    mut ignore: impl FnMut(&str),
+) -> Result<LastingPair, String> {
+    let (mut key, mut value, mut expire_at_ms) = (None, None, None);
+    let mut unknown = Vec::new();
+    for (field, json) in &fields {
+        let name = field.trim().to_ascii_lowercase();
         let slot = match name.strip_suffix("_hex").unwrap_or(&name) {
-            KEY => &mut pair.0,
-            VALUE => &mut pair.1,
-            EXPIRE_AT_MS if name == EXPIRE_AT_MS => {
-                expire_at_ms = Some(value.as_u64().ok_or("expire_at_ms is no number")?);
+            KEY => &mut key,
+            VALUE => &mut value,
+            _ if name == EXPIRE_AT_MS => {
+                let is_null = json.get() == "null";
+                expire_at_ms = if is_null { None } else { parse_expiry(&scalar(&name, json)?)? };
                 continue;
             }
-            _ => return Err(format!("there is no field {name}")),
-        };
-        let Value::String(text) = value else { return Err(format!("{name} is no text")) };
-        let bytes = match name.ends_with("_hex") {
-            true => {
-                let digits = text.strip_prefix("0x").and_then(typed::bytes::from_hex);
-                digits.ok_or_else(|| format!("{name} is not 0x and pairs of digits"))?
+            _ => {
+                unknown.push(field.as_str());
+                continue;
             }
-            false => text.into_bytes(),
+        };
+        let text = scalar(&name, json)?;
+        let bytes = if name.ends_with("_hex") {
+            let digits = text.strip_prefix("0x").and_then(typed::bytes::from_hex);
+            digits.ok_or_else(|| {
+                format!("{name} must be 0x followed by pairs of hexadecimal digits")
+            })?
+        } else {
+            text.into_bytes()
         };
         if slot.replace(Bytes::from(bytes)).is_some() {
-            return Err(format!("{name} is there in two forms"));
+            return Err(format!("the object has {name} in two forms"));
         }
     }
-    let (Some(key), Some(value)) = pair else {
-        return Err("key or value is missing".to_owned());
+    let missing = |name| {
+        let found: Vec<String> = fields.keys().take(5).map(|field| excerpt(field)).collect();
+        format!("the object has no field {name}; its fields are [{}]", found.join(", "))
     };
+    let (key, value) = (key.ok_or_else(|| missing(KEY))?, value.ok_or_else(|| missing(VALUE))?);
+    unknown.into_iter().for_each(&mut ignore);
     Ok(LastingPair { key, value, expire_at_ms })
+}
+
+/// The text of a string, or a number or boolean exactly as the file spells it.
+fn scalar(name: &str, json: &RawValue) -> Result<String, String> {
+    match json.get().as_bytes() {
+        [b'"', ..] => serde_json::from_str(json.get())
+            .map_err(|_| format!("{name} has an unpaired UTF-16 surrogate")),
+        b"null" => Err(format!("{name} is null; write \"\" for an empty {name}")),
+        [b'{' | b'[', ..] => Err(format!(
+            "{name} is an object or array; turn it into a string, as jq's `.{name} |= tojson` does"
+        )),
+        _ => Ok(json.get().to_owned()),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn read(text: &[u8]) -> Vec<Result<LastingPair, Wrong>> {
-        Lines::new(text).collect()
-    }
+    use crate::cli::exchange::{
+        csv::Options,
+        import::tests::{assert_rejected, pair, read},
+    };
 
     #[test]
     fn what_is_written_is_read_again() {
-        let pair = |key: &'static [u8], value: &'static [u8], expire_at_ms| LastingPair {
-            key: Bytes::from_static(key),
-            value: Bytes::from_static(value),
-            expire_at_ms,
-        };
-        let pairs =
-            [pair(b"a", b"1", None), pair(b"\xff\0", b"", Some(7)), pair(b"\"\n", b"\xfe", None)];
+        let expiring = LastingPair { expire_at_ms: Some(7), ..pair(b"\xff\0", "") };
+        let pairs = [pair("a}", "{\\"), expiring, pair("\"\n", b"\xfe")];
         let mut text = Vec::new();
         pairs.iter().for_each(|pair| write(&mut text, pair).unwrap());
-        assert_eq!(read(&text), pairs.map(Ok));
+        let (found, warnings, bad) = read(&text, Options::default());
+        assert_eq!((found, warnings.0, bad), (pairs.to_vec(), vec![], None));
     }
 
     #[test]
-    fn a_line_that_is_no_pair_is_named_and_ends_it() {
-        let text = b"{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key\":\"b\",\"vlaue\":\"1\"}\n{}\n";
-        let found = read(text);
-        assert_eq!(found.len(), 2);
-        let wrong = Wrong { line: 3, what: "there is no field vlaue".to_owned() };
-        assert_eq!(found[1], Err(wrong));
-        for line in [
-            "{",
-            "[]",
-            "{\"key\":\"a\"}",
-            "{\"key\":1,\"value\":\"\"}",
-            "{\"key_hex\":\"61\",\"value\":\"\"}",
+    fn every_layout_gives_the_same_pairs() {
+        for (text, warnings) in [
+            (r#"[{"key":"1","value":"2.50"},{"key":"b","value":"true"}]"#, 0),
+            (
+                "[\r\n {\r\n  \"key\": 1,\r\n  \"value\": 2.50\r\n },\r\n {\"value\": true, \"key\": \"b\"}\r\n]\r\n",
+                0,
+            ),
+            (r#"{"Key":"1","Value":"2.50","expire_at_ms":null} {"key":"b","value":"true"}"#, 0),
+            (
+                r#"[{"key":"1","value":"2.50","note":{"a":[]}}][][{"key":"b","value":"true","note":1}]"#,
+                1,
+            ),
         ] {
-            assert!(read(line.as_bytes())[0].is_err(), "{line}");
+            let (pairs, found, bad) = read(text.as_bytes(), Options::default());
+            assert_eq!((pairs, bad), (vec![pair("1", "2.50"), pair("b", "true")], None), "{text}");
+            assert_eq!(found.0.len(), warnings, "{text}");
         }
+    }
+
+    #[test]
+    fn a_record_that_is_not_a_pair_is_rejected_with_its_line() {
+        assert_rejected(&[
+            (
+                b"{\"key\":\"a\",\n\"value\":\"1\"}\n\n{\"key\":\"b\",\"vlaue\":\"1\"}\n{}\n",
+                4,
+                "vlaue",
+            ),
+            (b"{", 1, "invalid JSON"),
+            (b"\n{\"key\":\"a\n{\"key\":\"b\",\"value\":\"\"}\n", 2, "invalid JSON"),
+            (b"[\n{\"key\":\"a\",\"value\":\"\"},\n", 1, "never closed"),
+            (b"[\n[\"a\",\"1\"]]", 2, "expected an object"),
+            (b"{\"data\":[{\"key\":\"a\",\"value\":\"\"}]}", 1, "\"data\""),
+            (b"{\"key\":\"a\",\"value\":null}", 1, "null"),
+            (b"{\"key\":\"a\",\"value\":{}}", 1, "tojson"),
+            (b"{\"key_hex\":\"61\",\"value\":\"\"}", 1, "0x"),
+            (b"{\"key_hex\":\"0x61\",\"key\":\"a\",\"value\":\"\"}", 1, "two forms"),
+        ]);
     }
 }

@@ -1,0 +1,108 @@
+//! Finds the header row of a CSV file. The header decides the delimiter and the meaning of each column.
+
+use csv::ReaderBuilder;
+
+use super::HEADING;
+use crate::cli::exchange::import::{BadRecord, EXPIRE_AT_MS, Warnings, excerpt};
+
+/// The delimiters that are tried unless a `sep=` line names one.
+const DELIMITERS: &[u8] = b",;\t|";
+
+/// How many non-empty lines, such as a title, may precede the header.
+const TITLE_LINES_MAX: usize = 10;
+
+/// The header row of a CSV file.
+#[derive(Debug)]
+pub(in super::super) struct Header {
+    /// The offset of the header's line terminator.
+    pub(in super::super) end: usize,
+    pub(super) line: u64,
+    pub(super) delimiter: u8,
+    /// The column names, trimmed and in lower case.
+    pub(super) names: Vec<String>,
+    pub(super) key: usize,
+    pub(super) value: usize,
+    pub(super) expiry: Option<usize>,
+    /// Whether a space follows each delimiter, as in `key, value`.
+    pub(super) is_padded: bool,
+    /// Whether the header is exactly the one that `tinykv export` writes.
+    pub(super) is_export: bool,
+}
+
+impl Header {
+    /// Finds the first line of `text` that names the columns `key` and `value`.
+    pub(in super::super) fn find(
+        text: &[u8],
+        warnings: &mut Warnings,
+    ) -> Result<Header, BadRecord> {
+        let (mut delimiters, mut titles) = (DELIMITERS.to_vec(), Vec::new());
+        let (mut start, mut line) = (0, 1);
+        while start < text.len() && titles.len() <= TITLE_LINES_MAX {
+            let length = text[start..].iter().position(|byte| b"\r\n".contains(byte));
+            let end = length.map_or(text.len(), |length| start + length);
+            let row = String::from_utf8_lossy(&text[start..end]);
+            for &delimiter in &delimiters {
+                if let Some(header) = Header::parse(&row, delimiter, line, end)? {
+                    for (line, title) in titles {
+                        warnings.add(line, &format!("skipped {title} above the header row"));
+                    }
+                    return Ok(header);
+                }
+            }
+            match row.trim_matches('"').as_bytes() {
+                [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', delimiter, ..] => {
+                    delimiters = vec![*delimiter]
+                }
+                row if row
+                    .iter()
+                    .all(|byte| b" \"".contains(byte) || DELIMITERS.contains(byte)) => {}
+                _ => titles.push((line, excerpt(&row))),
+            }
+            start = end + if text[end..].starts_with(b"\r\n") { 2 } else { 1 };
+            line += 1;
+        }
+        let (line, first) = titles.into_iter().next().unwrap_or((1, "empty".to_owned()));
+        let reason =
+            format!("found no header row with the columns key and value; the first row is {first}");
+        Err(BadRecord::new(line, reason))
+    }
+
+    /// `None` if `row`, split at `delimiter`, is not a header.
+    fn parse(row: &str, delimiter: u8, line: u64, end: usize) -> Result<Option<Header>, BadRecord> {
+        let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(row.as_bytes());
+        let Ok(cells) = reader.headers() else { return Ok(None) };
+        let names: Vec<String> = cells.iter().map(column_name).collect();
+        let column = |wanted: &str| {
+            let mut found = (0..names.len()).filter(|&column| names[column] == wanted);
+            match (found.next(), found.next()) {
+                (column, None) => Ok(column),
+                _ => {
+                    Err(BadRecord::new(line, format!("the header names the column {wanted} twice")))
+                }
+            }
+        };
+        let (Some(key), Some(value)) = (column(HEADING[0])?, column(HEADING[1])?) else {
+            return Ok(None);
+        };
+        // The third column may have a shorter name, such as `expires`.
+        let third = names.get(2).is_some_and(|name| name.starts_with("expir")).then_some(2);
+        Ok(Some(Header {
+            end,
+            line,
+            delimiter,
+            key,
+            value,
+            expiry: column(EXPIRE_AT_MS)?.or(third),
+            is_padded: cells.iter().skip(1).all(|cell| cell.starts_with(' ')),
+            is_export: row == HEADING.join(","),
+            names,
+        }))
+    }
+}
+
+/// A header cell in the form in which names are compared.
+pub(super) fn column_name(cell: &str) -> String {
+    cell.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')
+        .to_lowercase()
+        .replace([' ', '-'], "_")
+}

@@ -1,0 +1,67 @@
+//! A pair as a row of CSV, for spreadsheets.
+//!
+//! Bytes that are no text are `\xNN`, as the command line has them everywhere. A spreadsheet takes a cell that begins with
+//! `=`, `+`, `-` or `@` for a formula and runs it, and where commas are in numbers, a cell also begins after each semicolon. Such a
+//! first letter is written as an escape, unless the cell is a number: it stays text there, and is read back as what it was.
+
+mod header;
+mod rows;
+
+use std::io::{self, Write};
+
+use client::LastingPair;
+use csv::{Terminator, WriterBuilder};
+
+use super::import::EXPIRE_AT_MS;
+use crate::cli::output::escape;
+
+pub(super) use header::Header;
+pub(super) use rows::{Options, Rows};
+
+const HEADING: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
+
+/// What a formula begins with; the last four are the wide forms that some keyboards give.
+const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+
+/// Writes a heading, and rows under it.
+pub(super) struct Writer<W: Write>(csv::Writer<W>);
+
+impl<W: Write> Writer<W> {
+    pub(super) fn new(out: W) -> io::Result<Writer<W>> {
+        let mut writer = WriterBuilder::new().terminator(Terminator::CRLF).from_writer(out);
+        writer.write_record(HEADING)?;
+        Ok(Writer(writer))
+    }
+
+    pub(super) fn write(&mut self, pair: &LastingPair) -> io::Result<()> {
+        let ends = pair.expire_at_ms.map(|at| at.to_string()).unwrap_or_default();
+        Ok(self.0.write_record([&cell(&pair.key), &cell(&pair.value), &ends])?)
+    }
+
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Bytes as text that no spreadsheet runs.
+fn cell(bytes: &[u8]) -> String {
+    escape(bytes).split(';').map(no_formula).collect::<Vec<_>>().join(";")
+}
+
+fn no_formula(text: &str) -> String {
+    let (blanks, rest) = text.split_at(text.len() - text.trim_start().len());
+    let Some(first) = rest.chars().next().filter(|first| FORMULA.contains(first)) else {
+        return text.to_owned();
+    };
+    let is_number = rest.bytes().all(|byte| byte.is_ascii_digit() || b"+-.".contains(&byte))
+        && rest.parse::<f64>().is_ok();
+    if is_number {
+        return text.to_owned();
+    }
+    let mut buffer = [0; 4];
+    let escaped = first.encode_utf8(&mut buffer).bytes().map(|byte| format!("\\x{byte:02x}"));
+    blanks.to_owned() + &escaped.collect::<String>() + &rest[first.len_utf8()..]
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,241 @@
+//! Reads the rows below a CSV header.
+
+use std::{
+    collections::VecDeque,
+    io::{self, Read},
+};
+
+use client::LastingPair;
+use csv::{ErrorKind, Reader, ReaderBuilder, StringRecord};
+use types::{Bytes, typed};
+
+use super::header::{Header, column_name};
+use crate::cli::exchange::import::{
+    BadRecord, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, parse_expiry,
+};
+
+/// The digits of a current time in Unix milliseconds.
+const EXPIRY_DIGITS: usize = 13;
+
+/// How cells are read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in super::super) struct Options {
+    /// Backslashes are text, and do not start escapes.
+    pub(in super::super) is_literal: bool,
+    /// The cluster accepts the empty key.
+    pub(in super::super) allows_empty_key: bool,
+}
+
+/// The pairs of a CSV file.
+pub(in super::super) struct Rows<R> {
+    reader: Reader<Scanner<R>>,
+    header: Header,
+    options: Options,
+    row: StringRecord,
+}
+
+impl<R: Read> Rows<R> {
+    /// Reads `input`, which starts at the end of the header's line.
+    pub(in super::super) fn new(header: Header, input: R, options: Options) -> Rows<R> {
+        let mut builder = ReaderBuilder::new();
+        // Spreadsheets omit empty cells at the end of a row.
+        builder.delimiter(header.delimiter).has_headers(false).flexible(true);
+        let reader = builder.from_reader(Scanner::new(input, &header));
+        Rows { reader, header, options, row: StringRecord::new() }
+    }
+
+    /// The pair of the current row, or `None` if the row is skipped.
+    fn pair(&self, line: u64, warnings: &mut Warnings) -> Result<Option<LastingPair>, String> {
+        let Rows { header, options, row, .. } = self;
+        if self.is_blank(line) {
+            return Ok(None);
+        }
+        let is_header = || row.iter().map(column_name).eq(header.names.iter().map(String::as_str));
+        if row[0].trim_start_matches('\u{feff}').trim().eq_ignore_ascii_case(&header.names[0])
+            && is_header()
+        {
+            warnings.add(line, "skipped a repeated header row");
+            return Ok(None);
+        }
+        // A header of two columns may omit `expire_at_ms`. A short number there is more likely the rest of "1,500".
+        let is_time = |cell: &str| {
+            cell.len() == EXPIRY_DIGITS && cell.bytes().all(|byte| byte.is_ascii_digit())
+        };
+        let unnamed = (header.names.len() == 2 && row.get(2).is_some_and(is_time)).then_some(2);
+        let expiry = header.expiry.or(unnamed);
+        for (column, cell) in row.iter().enumerate() {
+            if cell.trim().is_empty()
+                || [Some(header.key), Some(header.value), expiry].contains(&Some(column))
+            {
+                continue;
+            }
+            let name = match header.names.get(column) {
+                Some(name) if name.is_empty() => (column + 1).to_string(),
+                Some(name) => excerpt(name),
+                None => {
+                    return Err(format!(
+                        "the row has {} cells, but the header has {}; put quotes around a cell that contains {:?}",
+                        row.len(),
+                        header.names.len(),
+                        char::from(header.delimiter)
+                    ));
+                }
+            };
+            warnings.add(line, &format!("ignored column {name}"));
+        }
+        let mut bytes = |column: usize| -> Result<Bytes, String> {
+            let missing =
+                || format!("the row has no {} cell: {}", header.names[column], excerpt(&row[0]));
+            let mut cell = row.get(column).ok_or_else(missing)?;
+            if header.is_padded && column != 0 {
+                cell = cell.trim_start_matches(' ');
+                if cell.starts_with('"') {
+                    return Err(
+                        "a space precedes an opening quote; remove the spaces after the delimiters"
+                            .to_owned(),
+                    );
+                }
+            }
+            if options.is_literal || !cell.contains('\\') {
+                return Ok(Bytes::copy_from_slice(cell.as_bytes()));
+            }
+            let decoded = typed::bytes::unescape(cell)
+                .map_err(|reason| format!("{reason}, or use --literal to keep all backslashes"))?;
+            warnings.add(line, "decoded backslash escapes such as \\n; unless tinykv exported this file, you may want --literal");
+            Ok(decoded.into())
+        };
+        let (key, value) = (bytes(header.key)?, bytes(header.value)?);
+        let expire_at_ms = parse_expiry(expiry.and_then(|column| row.get(column)).unwrap_or(""))?;
+        Ok(Some(LastingPair { key, value, expire_at_ms }))
+    }
+
+    fn is_blank(&self, line: u64) -> bool {
+        let Rows { header, options, row, .. } = self;
+        // An export may hold a key of spaces. If it holds the empty key, that key comes first.
+        let is_first = line == header.line + 1;
+        let may_be_exported = header.is_export
+            && row.len() == header.names.len()
+            && (!row[0].is_empty() || (is_first && options.allows_empty_key));
+        // Some Windows programs end a file with Ctrl-Z.
+        !may_be_exported && row.iter().all(|cell| matches!(cell.trim(), "" | "\x1a"))
+    }
+}
+
+impl<R: Read> Records for Rows<R> {
+    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord> {
+        loop {
+            let read = self.reader.read_record(&mut self.row);
+            let scanner = self.reader.get_mut();
+            let ScannedRow { line, flaw } =
+                scanner.rows.pop_front().unwrap_or(ScannedRow { line: scanner.line, flaw: None });
+            let reject = |reason: &str| Err(BadRecord::new(line, reason));
+            match (read, flaw) {
+                (_, Some(flaw)) => return reject(flaw),
+                (Err(error), _) if matches!(error.kind(), ErrorKind::Utf8 { .. }) => {
+                    return reject(NOT_UTF8);
+                }
+                (Err(error), _) => return reject(&error.to_string()),
+                (Ok(false), _) => return Ok(None),
+                (Ok(true), _) => {}
+            }
+            if let Some(pair) =
+                self.pair(line, warnings).map_err(|reason| BadRecord::new(line, reason))?
+            {
+                return Ok(Some((line, pair)));
+            }
+        }
+    }
+}
+
+/// Follows the input on its way to the CSV parser, and notes each row's line and quoting errors.
+///
+/// The parser accepts any quoting, buffers a row of any size, and miscounts lines after empty lines and carriage returns.
+struct Scanner<R> {
+    input: R,
+    delimiter: u8,
+    state: State,
+    line: u64,
+    previous: u8,
+    /// The length of the current row.
+    row_bytes: usize,
+    /// The rows that have started and that the parser has not returned yet.
+    rows: VecDeque<ScannedRow>,
+}
+
+struct ScannedRow {
+    line: u64,
+    flaw: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    RowStart,
+    CellStart,
+    Unquoted,
+    Quoted,
+    /// After a closing quote, or after the first of two quotes.
+    Quote,
+}
+
+impl<R> Scanner<R> {
+    fn new(input: R, header: &Header) -> Scanner<R> {
+        let Header { delimiter, line, .. } = *header;
+        Scanner {
+            input,
+            delimiter,
+            state: State::RowStart,
+            line,
+            previous: 0,
+            row_bytes: 0,
+            rows: VecDeque::new(),
+        }
+    }
+
+    fn scan(&mut self, byte: u8) {
+        let is_newline = byte == b'\r' || byte == b'\n';
+        if self.state == State::RowStart {
+            self.row_bytes = 0;
+            self.rows.extend((!is_newline).then_some(ScannedRow { line: self.line, flaw: None }));
+        }
+        self.state = match (self.state, byte) {
+            (State::Quoted, b'"') => State::Quote,
+            (State::RowStart | State::CellStart | State::Quote, b'"') | (State::Quoted, _) => {
+                State::Quoted
+            }
+            _ if is_newline => State::RowStart,
+            _ if byte == self.delimiter => State::CellStart,
+            (State::Quote, _) => {
+                self.flag(
+                    "the row has text after a closing quote; write \"\" for a quote inside a cell",
+                );
+                State::Unquoted
+            }
+            _ => State::Unquoted,
+        };
+        self.line += u64::from(is_newline && (self.previous, byte) != (b'\r', b'\n'));
+        self.previous = byte;
+        self.row_bytes += 1;
+    }
+
+    fn flag(&mut self, flaw: &'static str) {
+        if let Some(row) = self.rows.back_mut() {
+            row.flaw.get_or_insert(flaw);
+        }
+    }
+}
+
+impl<R: Read> Read for Scanner<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if RECORD_BYTES_MAX < self.row_bytes {
+            return Err(io::Error::other(
+                "the row is longer than the largest pair; is a quote missing?",
+            ));
+        }
+        let read = self.input.read(buffer)?;
+        buffer[..read].iter().for_each(|&byte| self.scan(byte));
+        if read == 0 && !buffer.is_empty() && self.state == State::Quoted {
+            self.flag("a quote in this row is never closed");
+        }
+        Ok(read)
+    }
+}

@@ -1,0 +1,120 @@
+//! CSV as this program, spreadsheets and scripts write it.
+
+use super::*;
+use crate::cli::exchange::import::tests::{assert_rejected, pair, read};
+
+#[test]
+fn what_a_spreadsheet_would_run_stays_text_and_is_read_as_it_was() {
+    let pairs = [
+        pair(b"=1+1", b"@SUM(A1)"),
+        pair(b"a,\"b\"", b"two\nlines"),
+        pair(b"-5", b"+1.5"),
+        pair(b"-1+2", "＝1".as_bytes()),
+        pair(b"\xff\0\t=", b""),
+        pair(b"0x41", b"\\x41"),
+        pair(b"a;=1+1;-2", b" =1"),
+    ];
+    let mut text = Vec::new();
+    let mut writer = Writer::new(&mut text).unwrap();
+    pairs.iter().for_each(|pair| writer.write(pair).unwrap());
+    writer.write(&LastingPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
+    writer.flush().unwrap();
+    drop(writer);
+    let shown = String::from_utf8(text.clone()).unwrap().replace('\r', "");
+    insta::assert_snapshot!(shown, @r#"
+        key,value,expire_at_ms
+        \x3d1+1,\x40SUM(A1),
+        "a,""b""",two\nlines,
+        -5,+1.5,
+        \x2d1+2,\xef\xbc\x9d1,
+        \xff\x00\t=,,
+        \x30x41,\\x41,
+        a;\x3d1+1;-2, \x3d1,
+        z,1,7
+        "#);
+    let (mut found, _, bad) = read(&text, Options::default());
+    assert_eq!(found.pop().unwrap().expire_at_ms, Some(7));
+    assert_eq!((found, bad), (pairs.to_vec(), None));
+}
+
+#[test]
+fn every_dialect_gives_the_same_pairs() {
+    for (text, warning) in [
+        ("key,value\nu1,ada\nu2,grace\n", ""),
+        ("Key,VALUE \r\nu1,ada\r\nu2,grace", ""),
+        ("key,value\ru1,ada\ru2,grace\r", ""),
+        ("key;value\nu1;ada\nu2;grace\n", ""),
+        ("key\tvalue\nu1\tada\nu2\tgrace\n", ""),
+        ("key|value\nu1|ada\nu2|grace\n", ""),
+        ("sep=:\nkey:value\nu1:ada\nu2:grace\n", ""),
+        ("\"sep=;\"\r\nkey;value\nu1;ada\nu2;grace\n", ""),
+        ("\"value\",\"key\"\n\"ada\",\"u1\"\n\"grace\",\"u2\"\n", ""),
+        ("\n,\nkey,value\n,\nu1,ada\n\n  \n , \nu2,grace\n,\n\x1a", ""),
+        ("key,value,,\nu1,ada,,\nu2,grace\n", ""),
+        (",key,value\n,u1,ada\n,u2,grace\n", ""),
+        ("key, value\nu1, ada\nu2, grace\n", ""),
+        (",key,value\n0,u1,ada\n1,u2,grace\n", "column 1"),
+        ("key,note,value\nu1,\"a,\nb\",ada\nu2,,grace\n", "column \"note\""),
+        ("Users, 2026\n\nkey;value\nu1;ada\nu2;grace\n", "Users, 2026"),
+        ("key,value,expire_at_ms\nu1,ada,\nkey,value,expire_at_ms\nu2,grace,\n", "repeated header"),
+    ] {
+        let (pairs, warnings, bad) = read(text.as_bytes(), Options::default());
+        assert_eq!((pairs, bad), (vec![pair("u1", "ada"), pair("u2", "grace")], None), "{text:?}");
+        let warnings: String = warnings.0.into_iter().map(|(_, text)| text).collect();
+        assert!(
+            warnings.contains(warning) && warnings.is_empty() == warning.is_empty(),
+            "{text:?}: {warnings}"
+        );
+    }
+}
+
+#[test]
+fn an_ambiguous_row_is_rejected_with_its_line() {
+    assert_rejected(&[
+        (b"\xef\xbb\xbfkey,value\na,1\nb\nc,1\n", 3, "no value cell"),
+        (b"key,value\r\n\r\na,\"1\r\n2\"\r\n\r\nb\r\n", 6, "no value cell"),
+        (b"key,value\ra,1\rb\r", 3, "no value cell"),
+        (b"a,1\nb,2\n", 1, "no header row"),
+        (b"Title\nid,name\n", 1, "\"Title\""),
+        (b"key,value,Value\n", 1, "twice"),
+        (b"key,value\na,1,500\n", 2, "3 cells"),
+        (b"key,value\n\"a\",\"\"\"1\"\"\"\nb,\"x\nc,y\n", 3, "never closed"),
+        (b"key;value\na;\"x\nb;\"y\"\n", 2, "after a closing quote"),
+        (b"key, value\na, \"x\"\n", 2, "space"),
+        (b"key,value,expire_at_ms\na,1,1.76985E+12\n", 2, "rounded"),
+        (b"key,value,expire_at_ms\na,1,tomorrow\n", 2, "Unix milliseconds"),
+        (b"key,value\na,C:\\Users\n", 2, "--literal"),
+    ]);
+}
+
+#[test]
+fn escapes_are_decoded_with_a_warning_unless_cells_are_literal() {
+    let text = b"key,value\na,1\npath,C:\\new\\table\n";
+    let (pairs, warnings, _) = read(text, Options::default());
+    assert_eq!(pairs[1], pair("path", "C:\new\table"));
+    assert!(matches!(&warnings.0[..], [(3, text)] if text.contains("--literal")), "{warnings:?}");
+    let (pairs, warnings, _) = read(text, Options { is_literal: true, ..Options::default() });
+    assert_eq!((&pairs[1], warnings.0), (&pair("path", "C:\\new\\table"), vec![]));
+}
+
+#[test]
+fn expiry_times_are_found_in_any_column() {
+    for text in [
+        "Expire_At_Ms,key,value\n1769850900000.0,a,1\n",
+        "key,value,expires\na,1,1769850900000\n",
+        "key,value\na,1,1769850900000\n",
+    ] {
+        let expected = LastingPair { expire_at_ms: Some(1_769_850_900_000), ..pair("a", "1") };
+        assert_eq!(read(text.as_bytes(), Options::default()).0, [expected], "{text:?}");
+    }
+}
+
+#[test]
+fn exported_pairs_that_look_like_empty_rows_or_headers_are_kept() {
+    let pairs = [pair("", ""), pair(" ", " "), pair("key", "value")];
+    let mut text = Vec::new();
+    let mut writer = Writer::new(&mut text).unwrap();
+    pairs.iter().for_each(|pair| writer.write(pair).unwrap());
+    drop(writer);
+    assert_eq!(read(&text, Options { allows_empty_key: true, ..Options::default() }).0, pairs);
+}

@@ -1,0 +1,360 @@
+//! `tinykv import`: detects a file's encoding and format, validates its records, and writes them in batches.
+//!
+//! A file is never misread silently. Input that the import skips or transforms causes a warning. Input that is ambiguous stops
+//! the import with the line number and a remedy.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, BufRead, BufReader, Cursor, Read, Write as _},
+};
+
+use backup::Space;
+use clap::Args;
+use client::LastingPair;
+use encoding_rs::Encoding;
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use runtime::{Clock as _, real::RealClock};
+use types::{ApiMode, Bytes, Code, limits};
+
+use super::{TextArgs, TextFormat, at, csv, json, space};
+use crate::cli::{
+    CliError, Global,
+    data::block_on,
+    output::{self, count, escape},
+};
+
+/// The longest record: the largest pair, with each byte written as a six-character escape.
+pub(super) const RECORD_BYTES_MAX: usize =
+    6 * (limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX) + 1024;
+
+/// How much of the input is examined for its format and header.
+const HEAD_BYTES: u64 = 64 << 10;
+
+/// The limits of one batch.
+const BATCH_PAIRS: usize = 4096;
+const BATCH_BYTES: usize = 4 << 20;
+
+/// The name of the optional column or field with a key's expiry time.
+pub(super) const EXPIRE_AT_MS: &str = "expire_at_ms";
+
+pub(super) const NOT_UTF8: &str = "the text is not UTF-8; save it as UTF-8, or name its encoding, such as --encoding windows-1252";
+
+/// Arguments of `tinykv import`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:\n  \
+    tinykv import users.csv\n  \
+    tinykv import --literal paths.csv\n  \
+    tinykv scan -o json | tinykv import -e 10.0.0.9:2379\n\n\
+    JSON input is a sequence or an array of objects with the fields `key` and `value`, or `key_hex` and `value_hex` in the form \
+    0x…. CSV input has a header row with the columns `key` and `value`, in any order. Commas, semicolons, tabs or bars separate \
+    the cells, and cells may contain escapes such as \\n and \\x00. Both formats may have `expire_at_ms`, in Unix milliseconds. \
+    Existing keys are overwritten.")]
+pub(in crate::cli) struct ImportArgs {
+    #[command(flatten)]
+    text: TextArgs,
+    /// Read backslashes in CSV cells as text. Do not use this on files that `tinykv export` wrote.
+    #[arg(long)]
+    literal: bool,
+    /// The file's encoding, such as windows-1252 [default: UTF-8, or UTF-16 with a byte order mark].
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
+}
+
+fn parse_encoding(label: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(label.as_bytes())
+        .ok_or("unknown encoding; try utf-8, utf-16le, windows-1252 or shift_jis")
+}
+
+/// Reads the pairs of one format.
+pub(super) trait Records {
+    /// The next pair and the line on which it starts. The caller stops at the first error.
+    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord>;
+}
+
+/// A record that cannot be imported.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct BadRecord {
+    pub(super) line: u64,
+    pub(super) reason: String,
+    code: Code,
+}
+
+impl BadRecord {
+    pub(super) fn new(line: u64, reason: impl ToString) -> BadRecord {
+        BadRecord { line, reason: reason.to_string(), code: Code::InvalidRequest }
+    }
+}
+
+/// Warnings about the input, each with the first line that caused it.
+#[derive(Debug, Default)]
+pub(super) struct Warnings(pub(super) Vec<(u64, String)>);
+
+impl Warnings {
+    /// Bounds memory and output if every record has fields with new names.
+    const MAX: usize = 32;
+
+    pub(super) fn add(&mut self, line: u64, text: &str) {
+        if self.0.len() < Warnings::MAX && self.0.iter().all(|(_, known)| known != text) {
+            self.0.push((line, text.to_owned()));
+        }
+    }
+}
+
+/// Runs `tinykv import`.
+pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), CliError> {
+    let (name, input): (String, Box<dyn Read>) = match args.text.file() {
+        Some(path) => (
+            path.display().to_string(),
+            Box::new(File::open(path).map_err(|error| at(path, &error))?),
+        ),
+        None => ("standard input".to_owned(), Box::new(io::stdin().lock())),
+    };
+    let mut warnings = Warnings::default();
+    let mut written = 0;
+    let imported = block_on(async {
+        let client = args.text.space.connect(global).await?;
+        let space = space(&client, &args.text.space).await?;
+        let api = client.cluster_state().await?.api_mode;
+        let options =
+            csv::Options { is_literal: args.literal, allows_empty_key: api == ApiMode::V2 };
+        let mut records =
+            match open(input, args.text.format(), args.encoding, options, &mut warnings) {
+                Ok(records) => records,
+                Err(bad) => return Ok(Err(bad)),
+            };
+        let limits = Limits { api, space, now_ms: RealClock::new().wall_ms() };
+        loop {
+            let mut batch = BTreeMap::new();
+            let filled = fill(&mut batch, &mut *records, limits, &mut warnings);
+            let pairs = batch.len();
+            backup::write(&client, space, batch.into_values().collect(), Vec::new()).await?;
+            written += pairs;
+            if filled.is_err() || pairs == 0 {
+                return Ok(filled);
+            }
+        }
+    });
+    for (line, text) in &warnings.0 {
+        output::warn(global, &format!("{name}:{line}: {text}"));
+    }
+    imported?.map_err(|BadRecord { line, reason, code }| {
+        CliError::new(code, format!("{name}:{line}: {reason}"))
+            .with_cause(format!("The import stopped at this line, and wrote {} before it.", count(written, "key")))
+            .with_remedy("correct the input and rerun the command; it overwrites the keys that it has written")
+    })?;
+    Ok(writeln!(io::stdout().lock(), "{} imported", count(written, "key"))?)
+}
+
+/// Decodes `input` to UTF-8 and creates the reader for its format.
+pub(super) fn open<'a>(
+    input: impl Read + 'a,
+    format: Option<TextFormat>,
+    encoding: Option<&'static Encoding>,
+    options: csv::Options,
+    warnings: &mut Warnings,
+) -> Result<Box<dyn Records + 'a>, BadRecord> {
+    let mut decoder = DecodeReaderBytesBuilder::new();
+    // A decoder would replace invalid UTF-8, which the readers must see and reject.
+    let encoding = encoding.filter(|encoding| *encoding != encoding_rs::UTF_8);
+    let mut input = decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).build(input);
+    let mut head = Vec::new();
+    input
+        .by_ref()
+        .take(HEAD_BYTES)
+        .read_to_end(&mut head)
+        .map_err(|error| BadRecord::new(1, error))?;
+    let unreadable = match head[..] {
+        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
+            Some("this is a workbook or a ZIP archive; save the sheet as CSV")
+        }
+        [0x1f, 0x8b, ..] => Some("this file is compressed with gzip; decompress it first"),
+        [_, 0, _, 0, ..] => Some("the text looks like UTF-16; add --encoding utf-16le"),
+        [0, _, 0, _, ..] => Some("the text looks like UTF-16; add --encoding utf-16be"),
+        _ => None,
+    };
+    if let Some(reason) = unreadable {
+        return Err(BadRecord::new(1, reason));
+    }
+    let is_json = matches!(head.trim_ascii_start(), [] | [b'{' | b'[', ..]);
+    Ok(match format.unwrap_or(if is_json { TextFormat::Jsonl } else { TextFormat::Csv }) {
+        TextFormat::Csv if !head.trim_ascii().is_empty() => {
+            let header = csv::Header::find(&head, warnings)?;
+            let rest = head.split_off(header.end);
+            Box::new(csv::Rows::new(header, buffered(rest, input), options))
+        }
+        // A blank file has no header and no records.
+        TextFormat::Jsonl | TextFormat::Csv => Box::new(json::Objects::new(buffered(head, input))),
+    })
+}
+
+fn buffered(head: Vec<u8>, rest: impl Read) -> impl BufRead {
+    Cursor::new(head).chain(BufReader::new(rest))
+}
+
+/// Parses an expiry time. An empty string means that the key never expires.
+pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
+    let text = text.trim();
+    // Data frames write an integer column with gaps as floating-point numbers.
+    let digits =
+        text.split_once('.').filter(|(_, fraction)| fraction.bytes().all(|digit| digit == b'0'));
+    match digits.map_or(text, |(digits, _)| digits).parse() {
+        Ok(ms) => Ok(Some(ms)),
+        Err(_) if text.is_empty() => Ok(None),
+        Err(_) if text.to_ascii_uppercase().contains("E+") => Err(format!(
+            "{EXPIRE_AT_MS} was rounded to {}; format the column as a whole number and save it again",
+            excerpt(text)
+        )),
+        Err(_) => {
+            Err(format!("{EXPIRE_AT_MS} must be Unix milliseconds, but is {}", excerpt(text)))
+        }
+    }
+}
+
+/// The start of a piece of input, quoted and safe to print.
+pub(super) fn excerpt(text: &str) -> String {
+    let start: String = text.chars().take(60).collect();
+    let more = if start.len() < text.len() { "…" } else { "" };
+    format!("\"{}{more}\"", escape(start.as_bytes()))
+}
+
+/// What the cluster accepts. Checking it here gives the error a line number.
+#[derive(Clone, Copy)]
+struct Limits {
+    api: ApiMode,
+    space: Space,
+    now_ms: u64,
+}
+
+impl Limits {
+    fn check(self, line: u64, pair: &LastingPair) -> Result<(), BadRecord> {
+        let too_long = |what: &str, bytes: usize, max: usize| {
+            format!("the {what} has {bytes} bytes, and the limit is {max}")
+        };
+        // The keyspace prefix counts towards the limit.
+        let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
+        let expires = pair.expire_at_ms.is_some();
+        let (code, reason) = if pair.key.is_empty() && self.api != ApiMode::V2 {
+            (Code::InvalidRequest, "the key is empty".to_owned())
+        } else if key_max < pair.key.len() {
+            (Code::KeyTooLarge, too_long("key", pair.key.len(), key_max))
+        } else if limits::VALUE_BYTES_MAX < pair.value.len() {
+            (Code::ValueTooLarge, too_long("value", pair.value.len(), limits::VALUE_BYTES_MAX))
+        } else if expires && self.space == Space::Txn {
+            (
+                Code::TtlNotEnabled,
+                format!("{EXPIRE_AT_MS} is set, but transactional keys never expire"),
+            )
+        } else if expires && self.api == ApiMode::V1 {
+            (Code::TtlNotEnabled, format!("{EXPIRE_AT_MS} is set, but API mode v1 has no TTLs"))
+        } else {
+            return Ok(());
+        };
+        Err(BadRecord { line, reason, code })
+    }
+}
+
+/// Reads records until the batch is full or the input ends. The last value of a key wins.
+fn fill(
+    batch: &mut BTreeMap<Bytes, LastingPair>,
+    records: &mut dyn Records,
+    limits: Limits,
+    warnings: &mut Warnings,
+) -> Result<(), BadRecord> {
+    let mut bytes = 0;
+    while batch.len() < BATCH_PAIRS && bytes < BATCH_BYTES {
+        let Some((line, pair)) = records.next(warnings)? else { break };
+        limits.check(line, &pair)?;
+        if pair.expire_at_ms.is_some_and(|at| at <= limits.now_ms) {
+            warnings.add(
+                line,
+                "keys whose expire_at_ms (Unix milliseconds) is in the past expire at once",
+            );
+        }
+        bytes += pair.key.len() + pair.value.len();
+        batch.insert(pair.key.clone(), pair);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// The pairs of `text`, its warnings, and the error that ended it.
+    pub(in super::super) fn read(
+        text: &[u8],
+        options: csv::Options,
+    ) -> (Vec<LastingPair>, Warnings, Option<BadRecord>) {
+        let (mut pairs, mut warnings) = (Vec::new(), Warnings::default());
+        let read = open(text, None, None, options, &mut warnings).and_then(|mut records| {
+            while let Some((_, pair)) = records.next(&mut warnings)? {
+                pairs.push(pair);
+            }
+            Ok(())
+        });
+        (pairs, warnings, read.err())
+    }
+
+    pub(in super::super) fn pair(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> LastingPair {
+        let (key, value) = (key.as_ref().to_vec().into(), value.as_ref().to_vec().into());
+        LastingPair { key, value, expire_at_ms: None }
+    }
+
+    /// Asserts that each text fails at its line, with a reason that contains the words.
+    pub(in super::super) fn assert_rejected(cases: &[(&[u8], u64, &str)]) {
+        for (text, line, words) in cases {
+            let shown = escape(text);
+            let bad =
+                read(text, csv::Options::default()).2.unwrap_or_else(|| panic!("accepted {shown}"));
+            assert!(bad.line == *line && bad.reason.contains(words), "{shown}: {bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding() {
+        for text in
+            ["\u{feff}key\tvalue\r\nZoë\t1\r\n", "\u{feff}[{\"key\":\"Zoë\",\"value\":\"1\"}]"]
+        {
+            let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [text.as_bytes(), &little, &big] {
+                let (pairs, _, bad) = read(bytes, csv::Options::default());
+                assert_eq!((pairs, bad), (vec![pair("Zoë", "1")], None));
+            }
+        }
+    }
+
+    #[test]
+    fn other_encodings_and_file_types_are_named() {
+        let legacy = b"key,value\na,1\nZo\xeb,1\n";
+        assert_rejected(&[
+            (legacy, 3, "--encoding"),
+            (b"{\"key\":\"Zo\xeb\",\"value\":\"1\"}", 1, "--encoding"),
+            (b"k\0e\0y\0", 1, "utf-16le"),
+            (b"PK\x03\x04...", 1, "save the sheet as CSV"),
+            (b"\x1f\x8b\x08", 1, "gzip"),
+        ]);
+        let (encoding, warnings) = (parse_encoding("latin1").ok(), &mut Warnings::default());
+        let mut records =
+            open(&legacy[..], None, encoding, csv::Options::default(), warnings).unwrap();
+        records.next(warnings).unwrap();
+        assert_eq!(records.next(warnings), Ok(Some((3, pair("Zoë", "1")))));
+    }
+
+    #[test]
+    fn arbitrary_input_never_panics() {
+        let parts: [&[u8]; 16] = [
+            b"key", b"value", b",", b";", b"\"", b"\r", b"\n", b"\\", b"{", b"}", b"[", b"]", b":",
+            b" ", b"sep=", b"\xff",
+        ];
+        let mut rng = runtime::Rng::new(1);
+        for start in [&b""[..], b"key,value\n", b"[{\"key\":"].repeat(2000) {
+            let tail = (0..rng.u64() % 20).map(|_| parts[rng.u64() as usize % parts.len()]);
+            let text = [start, &tail.collect::<Vec<_>>().concat()].concat();
+            let lines = 1 + text.iter().filter(|byte| b"\r\n".contains(byte)).count() as u64;
+            let bad = read(&text, csv::Options::default()).2;
+            assert!(bad.is_none_or(|bad| (1..=lines).contains(&bad.line)), "{}", escape(&text));
+        }
+    }
+}
