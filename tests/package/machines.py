@@ -112,7 +112,7 @@ def cluster(desk, lost, typed, checks):
     refused = desk.type(f"env {without} tinykv get hello || true")
     checks.equal("who has no certificate is refused", "takes TLS only" in refused, True)
     desk.type(back_up)
-    desk.type("tinykv delete hello")
+    desk.type("tinykv delete hello && tinykv put newer write")
     desk.type(restore)
     checks.equal("what was deleted comes back", desk.type("tinykv get hello"), "world\n")
     lost.cut_off()

@@ -107,6 +107,19 @@ fn commit_date(root: &Path) -> String {
     date.map_or_else(|_| "0".to_owned(), |date| date.trim().to_owned())
 }
 
+/// Writes the tree `files` to the tarball `path`, which unpacks at `/`.
+///
+/// The tarball has no entries for directories. They would change the modes of `/usr` and `/etc`, and replace symlinked directories.
+fn archive(files: &Path, path: &Path, date: &str) -> anyhow::Result<()> {
+    let found = capture(limited(LIMIT, "find").current_dir(files).args([".", "!", "-type", "d"]))?;
+    let mut names: Vec<&str> = found.lines().collect();
+    names.sort_unstable();
+    let mut tar = limited(LIMIT, "tar");
+    tar.args(["--owner=0", "--group=0", "--numeric-owner", "--mode=go-w", "--gzip"]);
+    tar.arg(format!("--mtime=@{date}")).arg("--create").arg("--file").arg(path);
+    capture(tar.arg("--directory").arg(files).args(names)).map(drop)
+}
+
 struct Product<'a> {
     root: &'a Path,
     binary: &'a Path,
@@ -157,12 +170,7 @@ impl Product<'_> {
     fn archive(&self, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
         let name = format!("tinykv-{}-{}-linux", self.version, std::env::consts::ARCH);
         let path = out.join(format!("{name}.tar.gz"));
-        let mut tar = limited(LIMIT, "tar");
-        tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--gzip"]);
-        tar.arg(format!("--mtime=@{}", self.date));
-        // Not the targets of links.
-        tar.arg(format!("--transform=s,^\\.,{name},S")).arg("--create").arg("--file").arg(&path);
-        capture(tar.arg("--directory").arg(files).arg("."))?;
+        archive(files, &path, &self.date)?;
         Ok(path)
     }
 
@@ -198,5 +206,42 @@ impl Product<'_> {
         command.arg(self.root.join("packaging/python/wheel.py")).arg(self.binary);
         command.args([self.version, &self.needs.python()]).arg(out);
         Ok(PathBuf::from(capture(&mut command)?.trim()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn packaging() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging")
+    }
+
+    fn setting(file: &str, prefix: &str) -> String {
+        let text = fs::read_to_string(packaging().join(file)).unwrap();
+        text.lines().find_map(|line| line.strip_prefix(prefix)).unwrap().to_owned()
+    }
+
+    #[test]
+    fn the_tarball_unpacks_at_the_root_and_leaves_its_directories_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (tarball, root) = (dir.path().join("files.tar.gz"), dir.path().join("root"));
+        fs::create_dir_all(root.join("elsewhere")).unwrap();
+        symlink("elsewhere", root.join("usr")).unwrap();
+        archive(&packaging().join("root"), &tarball, "0").unwrap();
+        capture(limited(LIMIT, "tar").arg("-xf").arg(tarball).arg("-C").arg(&root)).unwrap();
+        assert!(root.join("etc/tinykv/tinykv.toml").is_file());
+        assert!(root.join("elsewhere/lib/systemd/system/tinykv-store.service").is_file());
+    }
+
+    #[test]
+    fn the_nightly_backup_runs_every_night_and_cannot_block_the_next() {
+        let unit = "root/usr/lib/systemd/system/tinykv-backup";
+        let time = setting(&format!("{unit}.timer"), "OnCalendar=*-*-* ");
+        assert!("04:00" <= time.as_str(), "daylight saving time skips {time} somewhere");
+        let timeout = setting(&format!("{unit}.service"), "TimeoutStartSec=");
+        assert!(timeout.strip_suffix('h').unwrap().parse::<u8>().unwrap() < 24);
+        // A backup to S3 over HTTPS needs the system's CA certificates.
+        assert!(setting("debian/control", "Depends: ").contains("ca-certificates"));
     }
 }
