@@ -71,7 +71,7 @@ catalogue! {
     NotAvailableYet = "TK1023" {
         title: "this version cannot do that yet",
         cause: "The option is part of the interface, the feature behind it is not built yet.",
-        remedy: "leave the option out; the changelog says which version brings it",
+        remedy: "omit the option",
         retryable: false, alias: ""
     }
     IgnoredSetting = "TK1024" {
@@ -95,7 +95,7 @@ catalogue! {
     AdvertisedWildcard = "TK1031" {
         title: "other machines cannot dial the advertised address",
         cause: "0.0.0.0 and :: mean \"every interface\" to a listener and nothing to a client.",
-        remedy: "set the advertised address to one that clients can reach",
+        remedy: "set server.advertise-addr or scheduler.advertise-addr to an address that clients can reach",
         retryable: false, alias: ""
     }
     InvalidCertificate = "TK1032" {
@@ -113,7 +113,7 @@ catalogue! {
     DataDirMismatch = "TK1041" {
         title: "the data directory belongs to something else",
         cause: "It was created with another engine, API mode, cluster or role.",
-        remedy: "start with the settings it was created with, or choose another directory",
+        remedy: "start with the settings that the message names, or on an empty directory; to change the API mode, restore a backup into a new cluster",
         retryable: false, alias: ""
     }
     NewerFormat = "TK1050" {
@@ -167,7 +167,7 @@ catalogue! {
     NotBootstrapped = "TK3001" {
         title: "the cluster has no store yet",
         cause: "The scheduler runs, but no store has joined it.",
-        remedy: "start a store: tinykv-server --scheduler HOST:PORT; if there are stores whose scheduler has lost its folder: tinykv recover scheduler",
+        remedy: "start a store with `tinykv start --roles store -e HOST:PORT`; if the cluster had stores and the scheduler lost its data, run `tinykv recover scheduler`",
         retryable: true, alias: "PD:cluster:ErrNotBootstrapped"
     }
     ClusterMismatch = "TK3002" {
@@ -191,25 +191,25 @@ catalogue! {
     AddressTaken = "TK3005" {
         title: "another store has this address",
         cause: "Two stores advertise the same address; the message names the other one.",
-        remedy: "advertise another address, or remove the store that is gone",
+        remedy: "advertise another address; if the other store is lost, run `tinykv stores remove ID`",
         retryable: false, alias: ""
     }
     LevelNotKnown = "TK3006" {
         title: "some stores are too old for the feature level",
         cause: "A cluster's feature level can be raised once every store runs a version that knows it and has said so.",
-        remedy: "start the newer version on the stores that the message names, or remove those that are gone",
+        remedy: "upgrade the stores that the message names, or remove lost ones with `tinykv stores remove ID`; then rerun `tinykv level raise`",
         retryable: false, alias: ""
     }
     StoreNotReached = "TK3007" {
         title: "the scheduler does not reach the store",
         cause: "A store has its place once it answers at the address that it advertises, where clients and other stores will dial it.",
-        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address at which other machines reach this store; if a certificate is at fault, give this node a new one",
+        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address at which other machines reach this store; if that is a host name, check that it resolves on the scheduler's machine; if a certificate is at fault, give this node a new one",
         retryable: false, alias: ""
     }
     OutdatedData = "TK3008" {
         title: "the data are a copy, or went back in time",
-        cause: "Their owner has gone on since they were saved or copied, and has promised things to others that they know nothing of.",
-        remedy: "start from the owner's own folder; if that of a store is lost, start on an empty one, which gets its data from the others",
+        cause: "This data directory is stale: the node may have voted or acknowledged writes since it was copied.",
+        remedy: "start the node on its newest data directory; if that is lost, start it on an empty directory, and it copies its data from the other replicas",
         retryable: false, alias: ""
     }
     StoreNeeded = "TK3009" {
@@ -233,7 +233,7 @@ catalogue! {
     SchedulerLost = "TK3020" {
         title: "the scheduler's folder is lost",
         cause: "Stores belong to a cluster whose scheduler has no data, or damaged ones.",
-        remedy: "restore the folder, or make it anew from the stores: tinykv recover scheduler",
+        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; a scheduler without other members can also start from a copy of its directory",
         retryable: false, alias: ""
     }
     StoreAlive = "TK3021" {
@@ -257,12 +257,12 @@ catalogue! {
     KeyModeConflict = "TK4101" {
         title: "this cluster holds the other kind of data",
         cause: "In API mode v1 the first write decides whether a cluster holds raw or transactional data; mixed, they make each other unreadable.",
-        remedy: "use the other API, a second cluster, or storage.api = \"v2\", which holds both",
+        remedy: "use the other API, or restore a backup into a new cluster with storage.api = \"v2\", which holds both kinds",
         retryable: false, alias: ""
     }
     ApiVersionMismatch = "TK4102" {
         title: "the request's API version does not fit the cluster",
-        cause: "storage.api is fixed when a cluster is created and decides which requests it takes.",
+        cause: "storage.api is fixed when the first store joins a cluster, and decides which requests it takes.",
         remedy: "set the client to the cluster's API version",
         retryable: false, alias: "KV:Storage:ApiVersionNotMatched"
     }
@@ -275,7 +275,7 @@ catalogue! {
     TtlNotEnabled = "TK4104" {
         title: "time to live is not enabled",
         cause: "API mode v1 stores values without an expiry.",
-        remedy: "create the cluster with storage.api = \"v1ttl\" or \"v2\"",
+        remedy: "use raw keys in a new cluster with storage.api = \"v1ttl\" or \"v2\"; `tinykv restore` moves the existing data there",
         retryable: false, alias: "KV:Storage:TtlNotEnabled"
     }
     UnknownColumnFamily = "TK4105" {
@@ -305,7 +305,7 @@ catalogue! {
     Unsupported = "TK4109" {
         title: "this command is not served",
         cause: "This version does not implement it.",
-        remedy: "the changelog says what each version serves",
+        remedy: "turn off the client feature that sends this request; the manual's page divergence.md lists what is not supported",
         retryable: false, alias: ""
     }
     WriteConflict = "TK4201" {
@@ -407,7 +407,7 @@ catalogue! {
     Corrupt = "TK6003" {
         title: "stored bytes are damaged",
         cause: "A checksum does not match: the disk, memory or somebody changed the file.",
-        remedy: "restore the data directory from a copy; the message names the file",
+        remedy: "move the corrupt directory away and start the node on an empty one, which copies its data from the other replicas; without other replicas, run `tinykv recover regions` (store) or `tinykv recover scheduler`, then `tinykv restore --only-missing`",
         retryable: false, alias: ""
     }
     Poisoned = "TK6004" {
@@ -436,14 +436,14 @@ catalogue! {
     }
     BackupInUse = "TK8004" {
         title: "somebody else writes to the place of the backups",
-        cause: "One backup or prune at a time may write there.",
-        remedy: "wait until it is done",
+        cause: "Only one backup or prune at a time may write to a repository.",
+        remedy: "wait until the other command has finished, and rerun this one",
         retryable: true, alias: ""
     }
     RestoreOccupied = "TK8005" {
         title: "the cluster has other data where the backup goes",
         cause: "A restore adds what is missing, and neither replaces nor removes anything unless it is told to.",
-        remedy: "restore into an empty cluster, or to another prefix (--prefix a/ --to b/), or make the keys what they were: --overwrite",
+        remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys equal to the backup, or --prefix a/ --to b/ to restore beside them",
         retryable: false, alias: ""
     }
     BackupOutdated = "TK8006" {

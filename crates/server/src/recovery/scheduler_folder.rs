@@ -46,8 +46,8 @@ pub(crate) fn damaged(data: &Path, error: scheduler::Error) -> StartError {
     }
     let data = data.display();
     start.with_remedy(format!(
-        "restore {data}/scheduler from a copy; or move it away and make it anew from the stores: tinykv recover scheduler \
-         --data {data}"
+        "move {data}/scheduler away; then restart this member if the other schedulers have a quorum, or else rebuild it from \
+         the stores: tinykv recover scheduler --data {data}"
     ))
 }
 

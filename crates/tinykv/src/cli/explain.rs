@@ -193,6 +193,42 @@ mod tests {
     }
 
     #[test]
+    fn remedies_name_only_commands_flags_and_settings_that_exist() {
+        fn flags(command: &clap::Command) -> Vec<String> {
+            let own =
+                command.get_arguments().filter_map(|arg| Some(format!("--{}", arg.get_long()?)));
+            own.chain(command.get_subcommands().flat_map(flags)).collect()
+        }
+        let mut tinykv = crate::cli::Cli::command();
+        tinykv.build();
+        let (all_flags, sample) = (flags(&tinykv), server::config::sample());
+        let is_name = |c: char| c.is_ascii_lowercase() || c == '-' || c == '.';
+        for Entry { code, remedy, .. } in CATALOGUE {
+            for quoted in remedy.split('`').filter_map(|part| part.strip_prefix("tinykv ")) {
+                let mut command = &tinykv;
+                for word in quoted.split(' ').take_while(|word| word.chars().all(is_name)) {
+                    if word.starts_with("--") {
+                        assert!(flags(command).iter().any(|flag| flag == word), "{code}: {quoted}");
+                        break;
+                    }
+                    command =
+                        command.find_subcommand(word).unwrap_or_else(|| panic!("{code}: {quoted}"));
+                }
+            }
+            for word in remedy.split(|c| !is_name(c)) {
+                if word.starts_with("--") {
+                    assert!(all_flags.iter().any(|flag| flag == word), "{code}: {word}");
+                } else if let Some((table, name)) =
+                    word.split_once('.').filter(|(_, name)| *name != "md")
+                {
+                    let settings = sample.split(&format!("[{table}]")).nth(1).unwrap_or_default();
+                    assert!(settings.contains(&format!("{name} =")), "{code}: {word}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn completions_know_the_subcommands() {
         let mut script = Vec::new();
         clap_complete::generate(

@@ -52,7 +52,15 @@ const RECIPES: [&[(&str, Recipe)]; 6] = [
 ];
 
 /// Sections that say how things are, and what other sections do about it.
-const DESCRIPTIONS: [&str; 4] = ["Install", "Logs", "Where replicas are", "Clocks"];
+const DESCRIPTIONS: [&str; 7] = [
+    "Install",
+    "Logs",
+    "Where replicas are",
+    "Clocks",
+    "Host names and IPv6",
+    "Changing addresses",
+    "The API mode",
+];
 
 #[test]
 fn every_recipe_of_the_manual_has_a_test() {
