@@ -99,7 +99,7 @@ pub enum Error {
 }
 
 /// Whether a write found no room: a quota that is used up is a full disk to whoever has it.
-pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

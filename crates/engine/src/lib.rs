@@ -43,7 +43,6 @@ mod middle;
 mod newest;
 mod open;
 mod poison;
-pub mod raft_log;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 mod row_cache;
@@ -54,12 +53,13 @@ mod wal;
 mod write_buffer;
 
 pub use batch::{Op, WriteBatch};
-pub use error::{Error, Result};
+pub use error::{Error, Result, is_disk_full};
 pub use load::Pairs;
 pub use memory::MemoryEngine;
 pub use metered::Meter;
 pub use newest::{past_versions, versioned};
 pub use open::{Kind, Options, open};
+pub use poison::Poison;
 use types::{Bytes, Cf, KeyRange};
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};

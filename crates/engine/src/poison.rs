@@ -7,13 +7,13 @@ use crate::{Error, Result};
 /// Set once, never cleared: after a failed write or sync nobody knows what the disk holds, and after a failed
 /// `fsync` the kernel has dropped the pages, so that a second try would succeed and mean nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Poison {
+pub struct Poison {
     cause: OnceLock<Arc<Error>>,
 }
 
 impl Poison {
     /// An error if anything has failed before. One load when nothing has.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub fn check(&self) -> Result<()> {
         match self.cause.get() {
             None => Ok(()),
             Some(cause) => Err(Error::Poisoned { cause: cause.clone() }),
@@ -22,7 +22,7 @@ impl Poison {
 
     /// Stops the engine because of `cause`, and returns what the call that failed answers: `cause` itself, or
     /// `Poisoned` where the caller could take the error for a passing one.
-    pub(crate) fn set(&self, cause: Error) -> Error {
+    pub fn set(&self, cause: Error) -> Error {
         if matches!(cause, Error::Poisoned { .. }) {
             return cause;
         }

@@ -22,12 +22,12 @@ pub struct LogEntry {
 /// not at all.
 #[derive(Clone, Debug, Default)]
 pub struct LogBatch {
-    pub(super) operations: Vec<Operation>,
+    pub(crate) operations: Vec<Operation>,
 }
 
 /// One of them.
 #[derive(Clone, Debug)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Append { region: u64, entries: Vec<LogEntry> },
     PutState { region: u64, state: Bytes },
     CompactTo { region: u64, index: u64 },
@@ -36,7 +36,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    pub(super) fn region(&self) -> u64 {
+    pub(crate) fn region(&self) -> u64 {
         match self {
             Operation::Append { region, .. }
             | Operation::PutState { region, .. }

@@ -9,14 +9,14 @@ use std::collections::VecDeque;
 use rustc_hash::FxHashMap;
 use types::Bytes;
 
-use super::{index::Region, log::Ticket};
+use crate::{index::Region, log::Ticket};
 
 /// An entry in memory, beside its location.
 #[derive(Clone, Debug)]
-pub(super) struct Recent {
+pub(crate) struct Recent {
     ticket: Ticket,
-    pub(super) kind: u8,
-    pub(super) data: Bytes,
+    pub(crate) kind: u8,
+    pub(crate) data: Bytes,
 }
 
 /// Who is next to leave. An item outlives its entry if that was dropped from the log.
@@ -32,24 +32,24 @@ const OVERHEAD: usize = 128;
 
 /// The bound over all regions.
 #[derive(Debug)]
-pub(super) struct Cache {
+pub(crate) struct Cache {
     queue: VecDeque<Queued>,
     data_bytes: usize,
     max: usize,
 }
 
 impl Cache {
-    pub(super) fn new(max: usize) -> Cache {
+    pub(crate) fn new(max: usize) -> Cache {
         Cache { queue: VecDeque::new(), data_bytes: 0, max }
     }
 
     /// Bytes in memory, about. What has left the log is in it until its turn to leave the queue.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.data_bytes + self.queue.len() * OVERHEAD
     }
 
     /// Takes the entry at `index`, which is the last of its region.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         recent: &mut VecDeque<Recent>,
         ticket: Ticket,
@@ -62,19 +62,19 @@ impl Cache {
     }
 
     /// Lets the entries of one region go, if all of them are written.
-    pub(super) fn rest(&mut self, recent: &mut VecDeque<Recent>, durable: Ticket) {
+    pub(crate) fn rest(&mut self, recent: &mut VecDeque<Recent>, durable: Ticket) {
         if recent.iter().all(|entry| entry.ticket <= durable) {
             self.forget(std::mem::take(recent).into_iter());
         }
     }
 
     /// Forgets entries that are dropped from the log.
-    pub(super) fn forget(&mut self, dropped: impl Iterator<Item = Recent>) {
+    pub(crate) fn forget(&mut self, dropped: impl Iterator<Item = Recent>) {
         self.data_bytes -= dropped.map(|recent| recent.data.len()).sum::<usize>();
     }
 
     /// Lets go what is too much and written: `durable` is the last ticket that is.
-    pub(super) fn trim(&mut self, regions: &mut FxHashMap<u64, Box<Region>>, durable: Ticket) {
+    pub(crate) fn trim(&mut self, regions: &mut FxHashMap<u64, Box<Region>>, durable: Ticket) {
         while self.max < self.bytes()
             && let Some(Queued { ticket, region, index }) = self.queue.front()
             && *ticket <= durable

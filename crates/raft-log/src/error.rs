@@ -48,5 +48,5 @@ pub enum Error {
     },
     /// The log could not be opened, or has stopped: I/O, damage, or an earlier failure.
     #[error(transparent)]
-    Failed(#[from] crate::Error),
+    Failed(#[from] engine::Error),
 }

@@ -11,23 +11,23 @@
 use types::codec::{DecodeError, Reader};
 
 /// Bytes of a frame.
-pub(super) const FRAME_BYTES: usize = 48;
+pub(crate) const FRAME_BYTES: usize = 48;
 
 /// Groups begin at multiples of this.
-pub(super) const ALIGNMENT: u64 = 8;
+pub(crate) const ALIGNMENT: u64 = 8;
 
 /// The newest version of frames and digests that is known, and the one that is written.
-pub(super) const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 
 /// Bytes of a footer for each group, beside its digest.
-pub(super) const FOOTER_GROUP_BYTES: usize = 8;
+pub(crate) const FOOTER_GROUP_BYTES: usize = 8;
 
 /// Bytes of a frame that are in the checksum of the body.
 const SEED_BYTES: usize = 40;
 
 /// What a frame stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FrameKind {
+pub(crate) enum FrameKind {
     /// A group follows.
     Group,
     /// A footer precedes.
@@ -35,7 +35,7 @@ pub(super) enum FrameKind {
 }
 
 impl FrameKind {
-    pub(super) fn magic(self) -> &'static [u8; 3] {
+    pub(crate) fn magic(self) -> &'static [u8; 3] {
         match self {
             FrameKind::Group => b"TLG",
             FrameKind::Footer => b"TLF",
@@ -45,28 +45,28 @@ impl FrameKind {
 
 /// Says what lies at a place of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Frame {
-    pub(super) kind: FrameKind,
-    pub(super) version: u8,
+pub(crate) struct Frame {
+    pub(crate) kind: FrameKind,
+    pub(crate) version: u8,
     /// The name of the segment: the number of its first group.
-    pub(super) segment: u64,
+    pub(crate) segment: u64,
     /// The number of the group; of a footer, of the last group.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// The oldest segment that counts.
-    pub(super) oldest: u64,
+    pub(crate) oldest: u64,
     /// Where the frame begins; of a footer, where the groups end.
-    pub(super) offset: u32,
+    pub(crate) offset: u32,
     /// Bytes of the blob; 0 in a footer.
-    pub(super) blob_len: u32,
+    pub(crate) blob_len: u32,
     /// Bytes of the digest, or of the digests of the footer.
-    pub(super) digest_len: u32,
+    pub(crate) digest_len: u32,
     /// The checksum of the body, set by [`encode`](Frame::encode).
-    pub(super) body_crc: u32,
+    pub(crate) body_crc: u32,
 }
 
 impl Frame {
     /// The bytes of the frame in front of (or behind) `body`.
-    pub(super) fn encode(&self, body: &[u8]) -> [u8; FRAME_BYTES] {
+    pub(crate) fn encode(&self, body: &[u8]) -> [u8; FRAME_BYTES] {
         let mut bytes = [0; FRAME_BYTES];
         bytes[..SEED_BYTES].copy_from_slice(&self.seed());
         let body_crc = crc32c::crc32c_append(self.body_seed(), body);
@@ -77,7 +77,7 @@ impl Frame {
     }
 
     /// Reads a frame of any segment; `None` if this is none.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Frame> {
         let mut reader = Reader::new(bytes.get(..FRAME_BYTES)?);
         let magic = reader.take(3).ok()?;
         let kind = [FrameKind::Group, FrameKind::Footer]
@@ -101,12 +101,12 @@ impl Frame {
     }
 
     /// The checksum that the body's bytes are added to.
-    pub(super) fn body_seed(&self) -> u32 {
+    pub(crate) fn body_seed(&self) -> u32 {
         crc32c::crc32c(&self.seed())
     }
 
     /// Bytes of the body of a group: blob, digest, zeros.
-    pub(super) fn body_len(&self) -> u64 {
+    pub(crate) fn body_len(&self) -> u64 {
         padded(u64::from(self.blob_len) + u64::from(self.digest_len))
     }
 
@@ -125,12 +125,12 @@ impl Frame {
 }
 
 /// Rounds up to where the next group may begin.
-pub(super) fn padded(len: u64) -> u64 {
+pub(crate) fn padded(len: u64) -> u64 {
     len.next_multiple_of(ALIGNMENT)
 }
 
 /// The checksum of one entry. It covers whose entry it is, so that no other one passes for it.
-pub(super) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8]) -> u32 {
+pub(crate) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8]) -> u32 {
     let mut head = [0; 25];
     head[..8].copy_from_slice(&region.to_be_bytes());
     head[8..16].copy_from_slice(&index.to_be_bytes());
@@ -140,13 +140,13 @@ pub(super) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8
 }
 
 /// Bytes of an entry in the blob beside its data: its kind.
-pub(super) const BLOB_ENTRY_BYTES: usize = 1;
+pub(crate) const BLOB_ENTRY_BYTES: usize = 1;
 
 /// Size of the data and checksum of an entry, as the digest has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct EntryDigest {
-    pub(super) len: u32,
-    pub(super) crc: u32,
+pub(crate) struct EntryDigest {
+    pub(crate) len: u32,
+    pub(crate) crc: u32,
 }
 
 const ENTRIES: u8 = 1;
@@ -157,19 +157,19 @@ const RESET: u8 = 5;
 const REMOVE: u8 = 6;
 
 /// Bytes of an operation with entries beside their [`ENTRY_DIGEST_BYTES`].
-pub(super) const ENTRIES_BYTES: usize = 1 + 8 + 8 + 8 + 4;
+pub(crate) const ENTRIES_BYTES: usize = 1 + 8 + 8 + 8 + 4;
 /// Bytes of an entry in the digest.
-pub(super) const ENTRY_DIGEST_BYTES: usize = 4 + 4;
+pub(crate) const ENTRY_DIGEST_BYTES: usize = 4 + 4;
 /// Bytes of a state beside the state.
-pub(super) const STATE_BYTES: usize = 1 + 8 + 4;
+pub(crate) const STATE_BYTES: usize = 1 + 8 + 4;
 /// Bytes of an operation that sets a base.
-pub(super) const BASE_BYTES: usize = 1 + 8 + 8 + 8;
+pub(crate) const BASE_BYTES: usize = 1 + 8 + 8 + 8;
 /// Bytes of the removal of a region.
-pub(super) const REMOVE_BYTES: usize = 1 + 8;
+pub(crate) const REMOVE_BYTES: usize = 1 + 8;
 
 /// An operation as the digest has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum DigestOp<'a> {
+pub(crate) enum DigestOp<'a> {
     /// Entries of one term from `first` on. They take the place of everything from `first` on.
     Entries { region: u64, first: u64, term: u64, sizes: Sizes<'a> },
     /// Entries of one term from `first` on, which were there already and lie here now.
@@ -186,10 +186,10 @@ pub(super) enum DigestOp<'a> {
 
 /// The entries of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sizes<'a>(&'a [u8]);
+pub(crate) struct Sizes<'a>(&'a [u8]);
 
 impl Sizes<'_> {
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = EntryDigest> {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = EntryDigest> {
         self.0.as_chunks::<ENTRY_DIGEST_BYTES>().0.iter().map(|&[a, b, c, d, e, f, g, h]| {
             EntryDigest {
                 len: u32::from_be_bytes([a, b, c, d]),
@@ -200,7 +200,7 @@ impl Sizes<'_> {
 }
 
 /// Appends an operation with entries of one term.
-pub(super) fn put_entries(
+pub(crate) fn put_entries(
     out: &mut Vec<u8>,
     origin: Origin,
     region: u64,
@@ -223,7 +223,7 @@ pub(super) fn put_entries(
 
 /// Where entries come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(crate) enum Origin {
     /// From an owner.
     New,
     /// From an older segment, which is to be freed.
@@ -231,7 +231,7 @@ pub(super) enum Origin {
 }
 
 /// Appends a state.
-pub(super) fn put_state(out: &mut Vec<u8>, region: u64, state: &[u8]) {
+pub(crate) fn put_state(out: &mut Vec<u8>, region: u64, state: &[u8]) {
     out.push(STATE);
     put_u64s(out, [region]);
     let len = u32::try_from(state.len()).expect("states are small");
@@ -240,19 +240,19 @@ pub(super) fn put_state(out: &mut Vec<u8>, region: u64, state: &[u8]) {
 }
 
 /// Appends a base that keeps what follows it.
-pub(super) fn put_base(out: &mut Vec<u8>, region: u64, index: u64, term: u64) {
+pub(crate) fn put_base(out: &mut Vec<u8>, region: u64, index: u64, term: u64) {
     out.push(BASE);
     put_u64s(out, [region, index, term]);
 }
 
 /// Appends a base behind which nothing follows.
-pub(super) fn put_reset(out: &mut Vec<u8>, region: u64, index: u64, term: u64) {
+pub(crate) fn put_reset(out: &mut Vec<u8>, region: u64, index: u64, term: u64) {
     out.push(RESET);
     put_u64s(out, [region, index, term]);
 }
 
 /// Appends the removal of a region.
-pub(super) fn put_remove(out: &mut Vec<u8>, region: u64) {
+pub(crate) fn put_remove(out: &mut Vec<u8>, region: u64) {
     out.push(REMOVE);
     put_u64s(out, [region]);
 }
@@ -264,7 +264,7 @@ fn put_u64s<const N: usize>(out: &mut Vec<u8>, values: [u64; N]) {
 }
 
 /// Reads the first operation of a digest.
-pub(super) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, DecodeError> {
+pub(crate) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, DecodeError> {
     let kind = reader.u8()?;
     let region = reader.u64()?;
     Ok(match kind {
@@ -288,14 +288,14 @@ pub(super) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, Decod
 
 /// A group as a footer has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FooterGroup<'a> {
+pub(crate) struct FooterGroup<'a> {
     /// Where its frame begins.
-    pub(super) offset: u32,
-    pub(super) digest: &'a [u8],
+    pub(crate) offset: u32,
+    pub(crate) digest: &'a [u8],
 }
 
 /// Appends a group to what a footer holds.
-pub(super) fn put_footer_group(out: &mut Vec<u8>, offset: u32, digest: &[u8]) {
+pub(crate) fn put_footer_group(out: &mut Vec<u8>, offset: u32, digest: &[u8]) {
     let len = u32::try_from(digest.len()).expect("a batch has less than 4 GiB");
     // It stays for as long as its segment: an eighth of room is enough, where a vector by itself takes twice what it needs.
     if out.capacity() - out.len() < 8 + digest.len() {
@@ -307,7 +307,7 @@ pub(super) fn put_footer_group(out: &mut Vec<u8>, offset: u32, digest: &[u8]) {
 }
 
 /// Reads the first group of what a footer holds.
-pub(super) fn read_footer_group<'a>(
+pub(crate) fn read_footer_group<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<FooterGroup<'a>, DecodeError> {
     Ok(FooterGroup { offset: reader.u32()?, digest: reader.bytes()? })
@@ -317,18 +317,18 @@ const SEGMENT_SUFFIX: &str = ".log";
 const SPARE_SUFFIX: &str = ".spare";
 
 /// The file of the segment whose first group has this number.
-pub(super) fn segment_file_name(first_number: u64) -> String {
+pub(crate) fn segment_file_name(first_number: u64) -> String {
     format!("{first_number:020}{SEGMENT_SUFFIX}")
 }
 
 /// A file that is ready to become a segment.
-pub(super) fn spare_file_name(number: u64) -> String {
+pub(crate) fn spare_file_name(number: u64) -> String {
     format!("{number:020}{SPARE_SUFFIX}")
 }
 
 /// What a file name stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FileName {
+pub(crate) enum FileName {
     /// A segment, by the number of its first group.
     Segment(u64),
     /// A spare.
@@ -336,7 +336,7 @@ pub(super) enum FileName {
 }
 
 /// Reads a file name; `None` if it is somebody else's.
-pub(super) fn parse_file_name(name: &str) -> Option<FileName> {
+pub(crate) fn parse_file_name(name: &str) -> Option<FileName> {
     let number = |digits: &str| {
         (digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit()))
             .then(|| digits.parse().ok())

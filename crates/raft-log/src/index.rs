@@ -5,7 +5,7 @@ use std::{collections::VecDeque, ops::Range};
 use rustc_hash::FxHashMap;
 use types::Bytes;
 
-use super::{
+use crate::{
     Error, Result,
     cache::{Cache, Recent},
     log::{Bounds, Ticket},
@@ -14,32 +14,32 @@ use super::{
 
 /// The log of one region.
 #[derive(Debug)]
-pub(super) struct Region {
-    pub(super) base: Base,
+pub(crate) struct Region {
+    pub(crate) base: Base,
     /// The entries from the one after the base on.
-    pub(super) entries: VecDeque<Location>,
+    pub(crate) entries: VecDeque<Location>,
     /// The bytes of their data.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     /// The last of them, as far as they are in memory.
-    pub(super) recent: VecDeque<Recent>,
-    pub(super) state: Option<State>,
+    pub(crate) recent: VecDeque<Recent>,
+    pub(crate) state: Option<State>,
 }
 
 /// The place before the first entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Base {
-    pub(super) index: u64,
-    pub(super) term: u64,
+pub(crate) struct Base {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
     /// Where it is recorded.
-    pub(super) segment: Ordinal,
+    pub(crate) segment: Ordinal,
 }
 
 /// The owner's small value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct State {
-    pub(super) value: Bytes,
+pub(crate) struct State {
+    pub(crate) value: Bytes,
     /// Where it is recorded.
-    pub(super) segment: Ordinal,
+    pub(crate) segment: Ordinal,
 }
 
 impl State {
@@ -50,12 +50,12 @@ impl State {
 }
 
 impl Region {
-    pub(super) fn new(base: Base) -> Region {
+    pub(crate) fn new(base: Base) -> Region {
         let (entries, recent) = (VecDeque::new(), VecDeque::new());
         Region { base, entries, bytes: 0, recent, state: None }
     }
 
-    pub(super) fn bounds(&self) -> Bounds {
+    pub(crate) fn bounds(&self) -> Bounds {
         Bounds {
             base_index: self.base.index,
             base_term: self.base.term,
@@ -64,12 +64,12 @@ impl Region {
     }
 
     /// The bytes of the data of all entries.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// The last entry before those at the end whose data have `bytes` together, at most.
-    pub(super) fn before_last(&self, bytes: u64) -> u64 {
+    pub(crate) fn before_last(&self, bytes: u64) -> u64 {
         let mut sum = 0;
         let fits = |location: &&Location| {
             sum += u64::from(location.len);
@@ -78,27 +78,27 @@ impl Region {
         self.last_index() - self.entries.iter().rev().take_while(fits).count() as u64
     }
 
-    pub(super) fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.base.index + self.entries.len() as u64
     }
 
     /// The index of the first entry that is in memory; the one after the last if none is.
-    pub(super) fn first_recent(&self) -> u64 {
+    pub(crate) fn first_recent(&self) -> u64 {
         self.last_index() + 1 - self.recent.len() as u64
     }
 
     /// Where the entry at `index` lies.
-    pub(super) fn location(&self, index: u64) -> Option<&Location> {
+    pub(crate) fn location(&self, index: u64) -> Option<&Location> {
         self.entries.get(self.position(index)?)
     }
 
-    pub(super) fn location_mut(&mut self, index: u64) -> Option<&mut Location> {
+    pub(crate) fn location_mut(&mut self, index: u64) -> Option<&mut Location> {
         let position = self.position(index)?;
         self.entries.get_mut(position)
     }
 
     /// The entry at `index`, if it is in memory.
-    pub(super) fn recent(&self, index: u64) -> Option<&Recent> {
+    pub(crate) fn recent(&self, index: u64) -> Option<&Recent> {
         let position = index.checked_sub(self.first_recent())?;
         self.recent.get(usize::try_from(position).ok()?)
     }
@@ -115,23 +115,23 @@ fn sum<'a>(entries: impl Iterator<Item = &'a Location>) -> u64 {
 
 /// The log of all regions, and what it needs of the segments.
 #[derive(Debug)]
-pub(super) struct Index {
+pub(crate) struct Index {
     /// Boxed: the map is at most full.
-    pub(super) regions: FxHashMap<u64, Box<Region>>,
-    pub(super) segments: Segments,
-    pub(super) cache: Cache,
+    pub(crate) regions: FxHashMap<u64, Box<Region>>,
+    pub(crate) segments: Segments,
+    pub(crate) cache: Cache,
 }
 
 /// A new entry.
-pub(super) struct NewEntry {
-    pub(super) location: Location,
-    pub(super) kind: u8,
-    pub(super) data: Bytes,
+pub(crate) struct NewEntry {
+    pub(crate) location: Location,
+    pub(crate) kind: u8,
+    pub(crate) data: Bytes,
 }
 
 impl Index {
     /// The region, which is created with base (0, 0), recorded in `segment`, if it is new. Says whether it was.
-    pub(super) fn touch(&mut self, region: u64, segment: Ordinal) -> Created {
+    pub(crate) fn touch(&mut self, region: u64, segment: Ordinal) -> Created {
         if self.regions.contains_key(&region) {
             return Created::No;
         }
@@ -142,7 +142,7 @@ impl Index {
     }
 
     /// Appends entries of one segment from `first` on, in the place of what is there. They continue the log.
-    pub(super) fn append(
+    pub(crate) fn append(
         &mut self,
         id: u64,
         first: u64,
@@ -171,7 +171,7 @@ impl Index {
     }
 
     /// Drops the entries up to `base.index`, and sets the base.
-    pub(super) fn compact(&mut self, id: u64, base: Base) {
+    pub(crate) fn compact(&mut self, id: u64, base: Base) {
         let region = self.regions.get_mut(&id).expect("the region was touched");
         let first_recent = region.first_recent();
         let dropped = (base.index - region.base.index) as usize;
@@ -184,7 +184,7 @@ impl Index {
     }
 
     /// Drops all entries, and sets the base.
-    pub(super) fn reset(&mut self, id: u64, base: Base) {
+    pub(crate) fn reset(&mut self, id: u64, base: Base) {
         let region = self.regions.get_mut(&id).expect("the region was touched");
         self.cache.forget(region.recent.drain(..));
         region.bytes = 0;
@@ -201,7 +201,7 @@ impl Index {
         region.base = base;
     }
 
-    pub(super) fn put_state(&mut self, id: u64, state: State) {
+    pub(crate) fn put_state(&mut self, id: u64, state: State) {
         let region = self.regions.get_mut(&id).expect("the region was touched");
         let new = (state.segment, state.cost());
         let old = region.state.replace(state).map(|old| (old.segment, old.cost()));
@@ -215,7 +215,7 @@ impl Index {
     }
 
     /// See [`RaftLog::rest`](super::RaftLog::rest).
-    pub(super) fn rest(&mut self, id: u64, durable: Ticket) {
+    pub(crate) fn rest(&mut self, id: u64, durable: Ticket) {
         if let Some(region) = self.regions.get_mut(&id) {
             self.cache.rest(&mut region.recent, durable);
             // A longer one would be copied each time its region sleeps.
@@ -225,7 +225,7 @@ impl Index {
         }
     }
 
-    pub(super) fn remove(&mut self, id: u64) {
+    pub(crate) fn remove(&mut self, id: u64) {
         let Some(region) = self.regions.remove(&id) else { return };
         self.cache.forget(region.recent.into_iter());
         self.segments.release_entries(id, region.entries.into_iter());
@@ -236,7 +236,7 @@ impl Index {
     }
 
     /// The entry at `index` lies at `new` now, if it still was at `old`.
-    pub(super) fn relocate(&mut self, id: u64, index: u64, old: &Location, new: Location) {
+    pub(crate) fn relocate(&mut self, id: u64, index: u64, old: &Location, new: Location) {
         let Some(region) = self.regions.get_mut(&id) else { return };
         if let Some(location) = region.location_mut(index).filter(|location| *location == old) {
             *location = new;
@@ -246,7 +246,7 @@ impl Index {
     }
 
     /// A region as a start has found it.
-    pub(super) fn restore(&mut self, id: u64, mut region: Region) {
+    pub(crate) fn restore(&mut self, id: u64, mut region: Region) {
         region.bytes = sum(region.entries.iter());
         self.segments.hold_record(id, region.base.segment, RECORD_COST);
         if let Some(state) = &region.state {
@@ -257,12 +257,12 @@ impl Index {
     }
 
     /// Where the log of a region begins and ends, also if it has nothing.
-    pub(super) fn bounds(&self, id: u64) -> Bounds {
+    pub(crate) fn bounds(&self, id: u64) -> Bounds {
         self.regions.get(&id).map(|region| region.bounds()).unwrap_or_default()
     }
 
     /// Checks that all of `range`, which is not empty, is there.
-    pub(super) fn find(&self, id: u64, range: &Range<u64>) -> Result<&Region> {
+    pub(crate) fn find(&self, id: u64, range: &Range<u64>) -> Result<&Region> {
         let region = self.regions.get(&id);
         let Bounds { base_index, last_index, .. } =
             region.map(|region| region.bounds()).unwrap_or_default();
@@ -288,7 +288,7 @@ fn shrink(entries: &mut VecDeque<Location>) {
 
 /// Whether something was created just now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Created {
+pub(crate) enum Created {
     Yes,
     No,
 }

@@ -20,6 +20,7 @@
 //! it creates it.
 //!
 //! docs/formats.md describes the bytes.
+#![forbid(unsafe_code)]
 
 mod batch;
 mod cache;

@@ -6,10 +6,11 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use engine::Poison;
 use runtime::Fs;
 use types::Bytes;
 
-use super::{
+use crate::{
     LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics,
     format::{self, BLOB_ENTRY_BYTES},
     index::Region,
@@ -17,7 +18,6 @@ use super::{
     segments::{Location, SegmentFile, io_error},
     state::{Prepared, State},
 };
-use crate::poison::Poison;
 
 /// The number of an append since the log was opened: the first is 1, each later one is greater by one. `Ticket(0)` is
 /// what was there when the log was opened, all of it durable.
@@ -44,17 +44,17 @@ pub struct RaftLog {
 }
 
 /// What handles and the writer share.
-pub(super) struct Shared {
-    pub(super) fs: Arc<dyn Fs>,
-    pub(super) dir: PathBuf,
-    pub(super) options: Options,
-    pub(super) poison: Poison,
+pub(crate) struct Shared {
+    pub(crate) fs: Arc<dyn Fs>,
+    pub(crate) dir: PathBuf,
+    pub(crate) options: Options,
+    pub(crate) poison: Poison,
     /// Held for moments only, never over I/O.
     state: Mutex<State>,
 }
 
 impl Shared {
-    pub(super) fn new(
+    pub(crate) fn new(
         fs: Arc<dyn Fs>,
         dir: PathBuf,
         options: Options,
@@ -63,15 +63,15 @@ impl Shared {
         Arc::new(Shared { fs, dir, options, poison: Poison::default(), state: Mutex::new(state) })
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn open_file(&self, path: PathBuf) -> crate::Result<SegmentFile> {
+    pub(crate) fn open_file(&self, path: PathBuf) -> engine::Result<SegmentFile> {
         SegmentFile::open(&*self.fs, path)
     }
 
-    pub(super) fn sync_dir(&self) -> crate::Result<()> {
+    pub(crate) fn sync_dir(&self) -> engine::Result<()> {
         let synced = self.fs.sync_dir(&self.dir);
         synced.map_err(|error| io_error("sync of the raft log's folder", &self.dir, error))
     }
@@ -227,7 +227,7 @@ impl RaftLog {
 }
 
 impl RaftLog {
-    pub(super) fn new(shared: Arc<Shared>) -> RaftLog {
+    pub(crate) fn new(shared: Arc<Shared>) -> RaftLog {
         RaftLog { shared }
     }
 }
@@ -304,7 +304,7 @@ fn end(location: &Location) -> u64 {
 
 impl Read {
     /// Reads, verifies each entry, and fills in what was missing.
-    fn perform(&self, region: u64, entries: &mut [LogEntry]) -> crate::Result<()> {
+    fn perform(&self, region: u64, entries: &mut [LogEntry]) -> engine::Result<()> {
         let start = u64::from(self.locations[0].offset);
         let last = self.locations.last().expect("a read has at least one entry");
         let mut bytes = vec![0; (end(last) - start) as usize];
@@ -321,12 +321,12 @@ impl Read {
 }
 
 /// Checks an entry that was read against the checksum that the index has of it.
-pub(super) fn verify(
+pub(crate) fn verify(
     file: &SegmentFile,
     region: u64,
     entry: &LogEntry,
     location: &Location,
-) -> crate::Result<()> {
+) -> engine::Result<()> {
     let LogEntry { term, index, kind, data } = entry;
     if format::entry_crc(region, *index, *term, *kind, data) == location.crc {
         return Ok(());

@@ -16,7 +16,7 @@ use std::{
 
 use types::Bytes;
 
-use super::{
+use crate::{
     LogEntry, RaftLogWriter, Result, Ticket,
     format::{self, BLOB_ENTRY_BYTES},
     index::Region,
@@ -38,7 +38,7 @@ pub struct Maintenance {
 
 /// Files that are ready to become segments: of the right size, with any content.
 #[derive(Debug, Default)]
-pub(super) struct Spares {
+pub(crate) struct Spares {
     ready: Vec<PathBuf>,
     /// One that is being filled with zeros, and how far it is.
     preparing: Option<(SegmentFile, u64)>,
@@ -48,16 +48,16 @@ pub(super) struct Spares {
 }
 
 impl Spares {
-    pub(super) fn new(ready: Vec<PathBuf>, next_number: u64) -> Spares {
+    pub(crate) fn new(ready: Vec<PathBuf>, next_number: u64) -> Spares {
         Spares { ready, preparing: None, next_number, refused: false }
     }
 
-    pub(super) fn take(&mut self) -> Option<PathBuf> {
+    pub(crate) fn take(&mut self) -> Option<PathBuf> {
         self.refused = false;
         self.ready.pop()
     }
 
-    pub(super) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.ready.len() as u64
     }
 
@@ -84,7 +84,7 @@ impl RaftLogWriter {
         Ok(done.map_err(|error| self.shared.poison.set(error))?)
     }
 
-    fn step(&mut self, budget_bytes: u64) -> crate::Result<Maintenance> {
+    fn step(&mut self, budget_bytes: u64) -> engine::Result<Maintenance> {
         match self.next_task() {
             Some(Task::Finish) => self.finish_oldest_full()?,
             Some(Task::Announce) => self.announce()?,
@@ -141,7 +141,7 @@ impl RaftLogWriter {
     }
 
     /// Makes durable which segments count, before those that do not are freed.
-    fn announce(&mut self) -> crate::Result<()> {
+    fn announce(&mut self) -> engine::Result<()> {
         {
             let mut state = self.shared.state();
             let state = &mut *state;
@@ -158,7 +158,7 @@ impl RaftLogWriter {
     }
 
     /// Frees the oldest segment, which does not count any more.
-    fn free(&mut self) -> crate::Result<()> {
+    fn free(&mut self) -> engine::Result<()> {
         let freed = self.shared.state().index.segments.pop_front();
         let Some(Segment { capacity, file: Some(file), .. }) = freed else { return Ok(()) };
         let shared = self.shared.clone();
@@ -193,7 +193,7 @@ impl RaftLogWriter {
     }
 
     /// Fills a spare with zeros, or goes on with it.
-    fn prepare(&mut self, budget_bytes: u64) -> crate::Result<()> {
+    fn prepare(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let shared = self.shared.clone();
         let (file, done) = match self.spares.preparing.take() {
             Some(preparing) => preparing,
@@ -220,7 +220,7 @@ impl RaftLogWriter {
     }
 
     /// Writes again what is needed of the oldest segment.
-    fn rewrite(&mut self, budget_bytes: u64) -> crate::Result<()> {
+    fn rewrite(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let piece_max = u64::from(self.shared.options.segment_bytes) / 4;
         let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(piece_max), piece_max);
         let (ordinal, file, wanted) = {
@@ -232,7 +232,7 @@ impl RaftLogWriter {
         let mut read = Vec::with_capacity(wanted.len());
         for (region, entries) in wanted {
             let entries = entries.into_iter().map(|entry| read_entry(&file, region, entry));
-            read.push((region, entries.collect::<crate::Result<Vec<Rewrite>>>()?));
+            read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
         }
         // Else it counts as a reader when the segment is freed.
         drop(file);
@@ -299,7 +299,7 @@ fn read_entry(
     file: &SegmentFile,
     region: u64,
     (index, location): (u64, Location),
-) -> crate::Result<Rewrite> {
+) -> engine::Result<Rewrite> {
     let mut bytes = vec![0; BLOB_ENTRY_BYTES + location.len as usize];
     file.read(&mut bytes, u64::from(location.offset))?;
     let data = Bytes::from(bytes);
@@ -309,7 +309,7 @@ fn read_entry(
     Ok(Rewrite { index, location, kind, data: entry.data })
 }
 
-fn remove(shared: &Shared, path: &Path) -> crate::Result<()> {
+fn remove(shared: &Shared, path: &Path) -> engine::Result<()> {
     let removed = shared.fs.remove(path);
     removed.map_err(|error| io_error("removal of a file of the raft log", path, error))
 }

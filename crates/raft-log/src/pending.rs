@@ -5,7 +5,7 @@
 
 use types::Bytes;
 
-use super::{
+use crate::{
     Error, Result,
     format::{self, BLOB_ENTRY_BYTES, FOOTER_GROUP_BYTES, FRAME_BYTES},
     log::Ticket,
@@ -13,45 +13,45 @@ use super::{
 };
 
 /// Most bytes of one batch: offsets in a segment have four bytes, with a margin.
-pub(super) const BATCH_BYTES_MAX: u64 = 1 << 30;
+pub(crate) const BATCH_BYTES_MAX: u64 = 1 << 30;
 
 /// What becomes one write and one sync.
 #[derive(Debug)]
-pub(super) struct Group {
-    pub(super) segment: Ordinal,
-    pub(super) segment_name: u64,
-    pub(super) capacity: u32,
+pub(crate) struct Group {
+    pub(crate) segment: Ordinal,
+    pub(crate) segment_name: u64,
+    pub(crate) capacity: u32,
     /// Where its frame begins.
-    pub(super) offset: u32,
-    pub(super) number: u64,
+    pub(crate) offset: u32,
+    pub(crate) number: u64,
     /// Kinds and data of its entries.
-    pub(super) blob: Vec<(u8, Bytes)>,
-    pub(super) blob_len: u32,
-    pub(super) digest: Vec<u8>,
+    pub(crate) blob: Vec<(u8, Bytes)>,
+    pub(crate) blob_len: u32,
+    pub(crate) digest: Vec<u8>,
 }
 
 impl Group {
     /// Where the next entry of the blob will lie.
-    pub(super) fn next_offset(&self) -> u32 {
+    pub(crate) fn next_offset(&self) -> u32 {
         self.offset + FRAME_BYTES as u32 + self.blob_len
     }
 
     /// Adds an entry to the blob.
-    pub(super) fn push(&mut self, kind: u8, data: Bytes) {
+    pub(crate) fn push(&mut self, kind: u8, data: Bytes) {
         self.blob_len += (data.len() + BLOB_ENTRY_BYTES) as u32;
         self.blob.push((kind, data));
     }
 
-    pub(super) fn size(&self) -> Size {
+    pub(crate) fn size(&self) -> Size {
         Size { blob: u64::from(self.blob_len), digest: self.digest.len() as u64 }
     }
 }
 
 /// Bytes of a group or of something that is added to one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Size {
-    pub(super) blob: u64,
-    pub(super) digest: u64,
+pub(crate) struct Size {
+    pub(crate) blob: u64,
+    pub(crate) digest: u64,
 }
 
 impl Size {
@@ -60,7 +60,7 @@ impl Size {
     }
 
     /// Bytes of a group of this size.
-    pub(super) fn group(self) -> u64 {
+    pub(crate) fn group(self) -> u64 {
         FRAME_BYTES as u64 + format::padded(self.blob + self.digest)
     }
 
@@ -77,19 +77,19 @@ impl Size {
 
 /// The end of the open segment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Tail {
-    pub(super) segment: Ordinal,
-    pub(super) name: u64,
-    pub(super) capacity: u32,
+pub(crate) struct Tail {
+    pub(crate) segment: Ordinal,
+    pub(crate) name: u64,
+    pub(crate) capacity: u32,
     /// Where the next group begins.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
     /// Bytes of the footer, without its frame, for the groups before.
-    pub(super) footer: u64,
+    pub(crate) footer: u64,
 }
 
 /// The groups that wait, and where the next ones go.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(crate) struct Pending {
     segment_bytes: u32,
     /// `None`: the next group begins a segment.
     tail: Option<Tail>,
@@ -99,11 +99,11 @@ pub(super) struct Pending {
     /// The last of the groups takes more.
     is_open: bool,
     /// The last append.
-    pub(super) ticket: Ticket,
+    pub(crate) ticket: Ticket,
 }
 
 impl Pending {
-    pub(super) fn new(segment_bytes: u32, tail: Option<Tail>, next_number: u64) -> Pending {
+    pub(crate) fn new(segment_bytes: u32, tail: Option<Tail>, next_number: u64) -> Pending {
         Pending {
             segment_bytes,
             tail,
@@ -115,7 +115,7 @@ impl Pending {
     }
 
     /// Checks that something of this size can be appended at all.
-    pub(super) fn check(size: Size) -> Result<()> {
+    pub(crate) fn check(size: Size) -> Result<()> {
         let bytes = size.segment();
         if BATCH_BYTES_MAX < bytes {
             return Err(Error::TooLarge { what: "a batch", bytes, limit: BATCH_BYTES_MAX });
@@ -124,7 +124,7 @@ impl Pending {
     }
 
     /// The group that takes something of at most this size, which was checked.
-    pub(super) fn room(&mut self, size: Size, segments: &mut Segments) -> &mut Group {
+    pub(crate) fn room(&mut self, size: Size, segments: &mut Segments) -> &mut Group {
         if !self.fits(size) {
             self.close();
             let capacity = u64::from(self.segment_bytes).max(size.segment());
@@ -175,16 +175,16 @@ impl Pending {
     }
 
     /// The number of the next group, which names the segment if it begins one.
-    pub(super) fn next_name(&self) -> u64 {
+    pub(crate) fn next_name(&self) -> u64 {
         self.next_number
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
 
     /// Takes everything, up to `ticket`.
-    pub(super) fn take(&mut self) -> Vec<Group> {
+    pub(crate) fn take(&mut self) -> Vec<Group> {
         self.close();
         std::mem::take(&mut self.groups)
     }

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
+use engine::Error;
 use runtime::Fs;
 
-use super::{
+use crate::{
     Options, RaftLog, RaftLogWriter, Result, Statistics, Ticket,
     cache::Cache,
     format::{self, ALIGNMENT, FileName, parse_file_name},
@@ -18,13 +19,12 @@ use super::{
     state::State,
     writer::OpenSegment,
 };
-use crate::Error;
 
 /// Smallest segments: room for a few small groups and a footer.
 const SEGMENT_BYTES_MIN: u32 = 1024;
 
 /// [`RaftLog::open`].
-pub(super) fn open(
+pub(crate) fn open(
     fs: Arc<dyn Fs>,
     dir: &Path,
     options: &Options,
@@ -48,7 +48,7 @@ pub(super) fn open(
     Ok((RaftLog::new(shared), writer))
 }
 
-fn check(options: &Options, dir: &Path) -> crate::Result<()> {
+fn check(options: &Options, dir: &Path) -> engine::Result<()> {
     let segment_bytes = options.segment_bytes;
     if segment_bytes < SEGMENT_BYTES_MIN || BATCH_BYTES_MAX < u64::from(segment_bytes) {
         let detail = format!(
@@ -68,7 +68,7 @@ struct Files {
 }
 
 impl Files {
-    fn list(fs: &dyn Fs, dir: &Path) -> crate::Result<Files> {
+    fn list(fs: &dyn Fs, dir: &Path) -> engine::Result<Files> {
         let paths = fs
             .list(dir)
             .map_err(|error| io_error("listing of the raft log's folder", dir, error))?;
@@ -104,7 +104,7 @@ struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    fn new(fs: &'a dyn Fs, dir: &'a Path, files: &Files) -> crate::Result<Recovery<'a>> {
+    fn new(fs: &'a dyn Fs, dir: &'a Path, files: &Files) -> engine::Result<Recovery<'a>> {
         let mut segments = Vec::with_capacity(files.segments.len());
         for (position, &name) in files.segments.iter().enumerate() {
             let file = SegmentFile::open(fs, dir.join(format::segment_file_name(name)))?;
@@ -115,7 +115,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Reads backwards up to the last group, which says where the log begins, and leaves out what lies before.
-    fn read_end(&mut self) -> crate::Result<()> {
+    fn read_end(&mut self) -> engine::Result<()> {
         let mut oldest = None;
         for found in self.segments.iter_mut().rev() {
             let contents = scan::read(&found.file, found.name, found.next)?;
@@ -150,7 +150,7 @@ impl<'a> Recovery<'a> {
         Error::Corrupt { path: self.dir.to_owned(), detail }
     }
 
-    fn replay(&mut self) -> crate::Result<BTreeMap<u64, Region>> {
+    fn replay(&mut self) -> engine::Result<BTreeMap<u64, Region>> {
         let mut replay = Replay::default();
         for (ordinal, found) in (0..).zip(&mut self.segments) {
             let read;
@@ -175,7 +175,7 @@ impl<'a> Recovery<'a> {
 
     /// What was found may lie in the machine's memory alone, if a process was killed or a sync failed before; and only
     /// what is written anew is sure to be written. That concerns the last group, since the others have been followed.
-    fn make_durable(&self, options: &Options) -> crate::Result<()> {
+    fn make_durable(&self, options: &Options) -> engine::Result<()> {
         let Some(Found { file, contents: Some(contents), .. }) = self.segments.last() else {
             // A new log. Its folder has to outlive a crash as its files will.
             let parent = self.dir.parent().unwrap_or(Path::new(""));
@@ -213,7 +213,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Removes what a crash has kept from being freed.
-    fn remove_freed(&mut self) -> crate::Result<()> {
+    fn remove_freed(&mut self) -> engine::Result<()> {
         for SegmentFile { path, .. } in self.freed.drain(..) {
             let removed = self.fs.remove(&path);
             removed.map_err(|error| io_error("removal of a segment", &path, error))?;
@@ -225,7 +225,7 @@ impl<'a> Recovery<'a> {
         self,
         regions: BTreeMap<u64, Region>,
         options: &Options,
-    ) -> crate::Result<(State, Option<OpenSegment>)> {
+    ) -> engine::Result<(State, Option<OpenSegment>)> {
         let oldest = self.segments.first().map_or(1, |first| first.name);
         let mut segments = Segments::default();
         let mut end = End { next_number: 1, tail: None, open: None };
@@ -296,7 +296,12 @@ impl End {
 }
 
 /// Spares of the right size; the others go.
-fn keep_spares(fs: &dyn Fs, dir: &Path, files: &Files, options: &Options) -> crate::Result<Spares> {
+fn keep_spares(
+    fs: &dyn Fs,
+    dir: &Path,
+    files: &Files,
+    options: &Options,
+) -> engine::Result<Spares> {
     let mut ready = Vec::new();
     for &number in &files.spares {
         let spare = SegmentFile::open(fs, dir.join(format::spare_file_name(number)))?;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use types::{Bytes, codec::Reader};
 
-use super::{
+use crate::{
     format::{self, BLOB_ENTRY_BYTES, DigestOp, EntryDigest, FRAME_BYTES, FooterGroup},
     index::{Base, Region, State},
     segments::{Location, Ordinal},
@@ -16,7 +16,7 @@ use super::{
 
 /// The operations so far.
 #[derive(Debug, Default)]
-pub(super) struct Replay {
+pub(crate) struct Replay {
     regions: BTreeMap<u64, Partial>,
 }
 
@@ -43,7 +43,7 @@ impl Replay {
     ///
     /// # Errors
     /// A digest that nobody writes, in words.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         segment: Ordinal,
         group: &FooterGroup<'_>,
@@ -112,7 +112,7 @@ impl Replay {
     ///
     /// # Errors
     /// What is missing, in words.
-    pub(super) fn finish(self) -> Result<BTreeMap<u64, Region>, String> {
+    pub(crate) fn finish(self) -> Result<BTreeMap<u64, Region>, String> {
         let finish = |(id, partial): (u64, Partial)| {
             let region = partial.finish().map_err(|detail| format!("region {id}: {detail}"))?;
             Ok((id, region))
@@ -192,7 +192,7 @@ impl Partial {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_log::format::Origin;
+    use crate::format::Origin;
 
     fn entries(origin: Origin, first: u64, count: usize, out: &mut Vec<u8>) {
         let sizes = vec![EntryDigest { len: 7, crc: 9 }; count];

@@ -4,40 +4,40 @@
 //! the bad one was durable, and is damaged; and so does a segment that begins with a later number. A bad group without
 //! such a witness was torn by a crash.
 
+use engine::{Error, Result};
 use types::codec::{DecodeError, Reader};
 
-use super::{
+use crate::{
     format::{
         self, ALIGNMENT, FRAME_BYTES, FooterGroup, Frame, FrameKind, VERSION, put_footer_group,
     },
     segments::SegmentFile,
 };
-use crate::{Error, Result};
 
 /// What a segment holds.
 #[derive(Debug, Default)]
-pub(super) struct Contents {
+pub(crate) struct Contents {
     /// Its groups, as a footer has them.
-    pub(super) groups: Vec<u8>,
+    pub(crate) groups: Vec<u8>,
     /// Where they end.
-    pub(super) end: u64,
-    pub(super) last: Option<LastGroup>,
+    pub(crate) end: u64,
+    pub(crate) last: Option<LastGroup>,
     /// Bytes behind the end that must not be taken for a group once more.
-    pub(super) torn_bytes: u64,
+    pub(crate) torn_bytes: u64,
 }
 
 /// The last group of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LastGroup {
-    pub(super) number: u64,
-    pub(super) offset: u64,
+pub(crate) struct LastGroup {
+    pub(crate) number: u64,
+    pub(crate) offset: u64,
     /// The oldest segment that counted then.
-    pub(super) oldest: u64,
+    pub(crate) oldest: u64,
 }
 
 impl Contents {
     /// The groups, in order.
-    pub(super) fn groups(&self) -> impl Iterator<Item = Result<FooterGroup<'_>, DecodeError>> {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = Result<FooterGroup<'_>, DecodeError>> {
         let mut reader = Reader::new(&self.groups);
         std::iter::from_fn(move || {
             (0 < reader.remaining()).then(|| format::read_footer_group(&mut reader))
@@ -49,7 +49,7 @@ impl Contents {
 ///
 /// # Errors
 /// I/O, damage, a newer format.
-pub(super) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<Contents> {
+pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<Contents> {
     let len = file.len()?;
     if u64::from(u32::MAX) < len {
         return Err(file.damaged(0, format!("a segment can't have {len} bytes")));

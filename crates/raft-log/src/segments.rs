@@ -11,29 +11,28 @@ use std::{
     sync::Arc,
 };
 
+use engine::{Error, is_disk_full};
 use runtime::{File, Fs};
 use rustc_hash::FxHashMap;
 
-use crate::{Error, error::is_disk_full};
-
 /// Number of a segment since the log was opened.
-pub(super) type Ordinal = u32;
+pub(crate) type Ordinal = u32;
 
 /// Where an entry lies: 24 bytes for each entry of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Location {
-    pub(super) segment: Ordinal,
+pub(crate) struct Location {
+    pub(crate) segment: Ordinal,
     /// Where its kind lies; its data follow.
-    pub(super) offset: u32,
+    pub(crate) offset: u32,
     /// Bytes of its data.
-    pub(super) len: u32,
-    pub(super) crc: u32,
-    pub(super) term: u64,
+    pub(crate) len: u32,
+    pub(crate) crc: u32,
+    pub(crate) term: u64,
 }
 
 impl Location {
     /// What the entry takes on disk at most, in company: its data, and its places in a digest and a footer.
-    pub(super) fn cost(&self) -> u64 {
+    pub(crate) fn cost(&self) -> u64 {
         u64::from(self.len) + ENTRY_COST
     }
 }
@@ -42,39 +41,39 @@ impl Location {
 const ENTRY_COST: u64 = 96;
 
 /// What a base takes on disk at most, in company; and a state beside itself.
-pub(super) const RECORD_COST: u64 = 96;
+pub(crate) const RECORD_COST: u64 = 96;
 
 /// Zeros are written in pieces of this size.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
 /// The file of a segment. Who reads from it keeps it: a file that is freed meanwhile is not given to the next segment.
 #[derive(Debug)]
-pub(super) struct SegmentFile {
-    pub(super) path: PathBuf,
-    pub(super) file: Arc<dyn File>,
+pub(crate) struct SegmentFile {
+    pub(crate) path: PathBuf,
+    pub(crate) file: Arc<dyn File>,
 }
 
 impl SegmentFile {
     /// Opens the file, which is created if it is missing.
-    pub(super) fn open(fs: &dyn Fs, path: PathBuf) -> crate::Result<SegmentFile> {
+    pub(crate) fn open(fs: &dyn Fs, path: PathBuf) -> engine::Result<SegmentFile> {
         match fs.open(&path) {
             Ok(file) => Ok(SegmentFile { path, file }),
             Err(error) => Err(io_error("opening of the raft log", &path, error)),
         }
     }
 
-    pub(super) fn read(&self, bytes: &mut [u8], offset: u64) -> crate::Result<()> {
+    pub(crate) fn read(&self, bytes: &mut [u8], offset: u64) -> engine::Result<()> {
         let read = self.file.read_exact_at(bytes, offset);
         read.map_err(|error| io_error("read of the raft log", &self.path, error))
     }
 
-    pub(super) fn write(&self, bytes: &[u8], offset: u64) -> crate::Result<()> {
+    pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> engine::Result<()> {
         let written = self.file.write_all_at(bytes, offset);
         written.map_err(|error| io_error("write of the raft log", &self.path, error))
     }
 
     /// Writes zeros from `start` to before `end`.
-    pub(super) fn write_zeros(&self, start: u64, end: u64) -> crate::Result<()> {
+    pub(crate) fn write_zeros(&self, start: u64, end: u64) -> engine::Result<()> {
         let mut at = start;
         while at < end {
             let piece = (end - at).min(ZEROS.len() as u64);
@@ -84,56 +83,56 @@ impl SegmentFile {
         Ok(())
     }
 
-    pub(super) fn sync(&self) -> crate::Result<()> {
+    pub(crate) fn sync(&self) -> engine::Result<()> {
         let synced = self.file.sync();
         synced.map_err(|error| io_error("sync of the raft log", &self.path, error))
     }
 
-    pub(super) fn len(&self) -> crate::Result<u64> {
+    pub(crate) fn len(&self) -> engine::Result<u64> {
         let len = self.file.len();
         len.map_err(|error| io_error("read of the raft log", &self.path, error))
     }
 
-    pub(super) fn damaged(&self, offset: u64, detail: impl Display) -> Error {
+    pub(crate) fn damaged(&self, offset: u64, detail: impl Display) -> Error {
         Error::Corrupt { path: self.path.clone(), detail: format!("at offset {offset}: {detail}") }
     }
 }
 
-pub(super) fn io_error(operation: &'static str, path: &Path, source: io::Error) -> Error {
+pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) -> Error {
     Error::Io { operation, path: path.to_owned(), source: Arc::new(source) }
 }
 
 /// Whether the disk was full. That harms nobody if nothing depends on the write.
-pub(super) fn is_full(error: &Error) -> bool {
+pub(crate) fn is_full(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if is_disk_full(source))
 }
 
 /// One segment.
 #[derive(Debug)]
-pub(super) struct Segment {
+pub(crate) struct Segment {
     /// The number of its first group.
-    pub(super) name: u64,
+    pub(crate) name: u64,
     /// Where its footer ends, at the latest.
-    pub(super) capacity: u32,
+    pub(crate) capacity: u32,
     /// `None` until its first group is written.
-    pub(super) file: Option<Arc<SegmentFile>>,
+    pub(crate) file: Option<Arc<SegmentFile>>,
     /// What is still needed of it, by region.
-    pub(super) held: FxHashMap<u64, Held>,
+    pub(crate) held: FxHashMap<u64, Held>,
 }
 
 /// What a region needs of a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Held {
-    pub(super) entries: u64,
+pub(crate) struct Held {
+    pub(crate) entries: u64,
     /// The base or the state, or both.
-    pub(super) records: u64,
+    pub(crate) records: u64,
     /// What they take at most.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// All segments that count.
 #[derive(Debug, Default)]
-pub(super) struct Segments {
+pub(crate) struct Segments {
     first: Ordinal,
     list: VecDeque<Segment>,
     live_bytes: u64,
@@ -141,17 +140,17 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    pub(super) fn push(&mut self, segment: Segment) -> Ordinal {
+    pub(crate) fn push(&mut self, segment: Segment) -> Ordinal {
         self.capacity += u64::from(segment.capacity);
         self.list.push_back(segment);
         self.first + (self.list.len() - 1) as Ordinal
     }
 
-    pub(super) fn get(&self, ordinal: Ordinal) -> &Segment {
+    pub(crate) fn get(&self, ordinal: Ordinal) -> &Segment {
         &self.list[self.position(ordinal)]
     }
 
-    pub(super) fn get_mut(&mut self, ordinal: Ordinal) -> &mut Segment {
+    pub(crate) fn get_mut(&mut self, ordinal: Ordinal) -> &mut Segment {
         let position = self.position(ordinal);
         &mut self.list[position]
     }
@@ -161,17 +160,17 @@ impl Segments {
     }
 
     /// The oldest segment.
-    pub(super) fn front(&self) -> Option<(Ordinal, &Segment)> {
+    pub(crate) fn front(&self) -> Option<(Ordinal, &Segment)> {
         self.list.front().map(|segment| (self.first, segment))
     }
 
     /// All of them, oldest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Segment> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Segment> {
         self.list.iter()
     }
 
     /// Takes the oldest segment out. Nothing is needed of it.
-    pub(super) fn pop_front(&mut self) -> Option<Segment> {
+    pub(crate) fn pop_front(&mut self) -> Option<Segment> {
         let segment = self.list.pop_front()?;
         assert!(segment.held.is_empty(), "segment {} is still needed", segment.name);
         self.first += 1;
@@ -179,22 +178,22 @@ impl Segments {
         Some(segment)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.list.len()
     }
 
     /// Bytes of all segments once they are full.
-    pub(super) fn capacity(&self) -> u64 {
+    pub(crate) fn capacity(&self) -> u64 {
         self.capacity
     }
 
     /// Bytes that are still needed, about.
-    pub(super) fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
     /// The region needs these entries.
-    pub(super) fn hold_entries(&mut self, region: u64, locations: impl Iterator<Item = Location>) {
+    pub(crate) fn hold_entries(&mut self, region: u64, locations: impl Iterator<Item = Location>) {
         for_each_run(locations, |run| {
             let held = self.get_mut(run.segment).held.entry(region).or_default();
             held.entries += run.entries;
@@ -204,7 +203,7 @@ impl Segments {
     }
 
     /// The region does not need these entries any more.
-    pub(super) fn release_entries(
+    pub(crate) fn release_entries(
         &mut self,
         region: u64,
         locations: impl Iterator<Item = Location>,
@@ -215,7 +214,7 @@ impl Segments {
     }
 
     /// The region needs a base or a state of `bytes`.
-    pub(super) fn hold_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
+    pub(crate) fn hold_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
         let held = self.get_mut(segment).held.entry(region).or_default();
         held.records += 1;
         held.bytes += bytes;
@@ -223,7 +222,7 @@ impl Segments {
     }
 
     /// The region does not need it any more.
-    pub(super) fn release_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
+    pub(crate) fn release_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
         self.release(region, segment, Held { entries: 0, records: 1, bytes });
     }
 

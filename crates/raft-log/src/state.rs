@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, iter::Peekable};
 
 use types::Bytes;
 
-use super::{
+use crate::{
     Error, LogEntry, Result, STATE_BYTES_MAX, Statistics, Ticket,
     batch::Operation,
     format::{self, EntryDigest, Origin},
@@ -15,25 +15,25 @@ use super::{
 
 /// Everything that is shared by readers, appenders and the writer.
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) index: Index,
-    pub(super) pending: Pending,
+pub(crate) struct State {
+    pub(crate) index: Index,
+    pub(crate) pending: Pending,
     /// Everything up to this ticket is durable.
-    pub(super) durable: Ticket,
+    pub(crate) durable: Ticket,
     /// The name of the oldest segment that counts, as the next group will say it.
-    pub(super) oldest: u64,
-    pub(super) statistics: Statistics,
+    pub(crate) oldest: u64,
+    pub(crate) statistics: Statistics,
 }
 
 /// A batch with the checksums of its entries, in order.
-pub(super) struct Prepared {
-    pub(super) operations: Vec<Operation>,
-    pub(super) crcs: Vec<u32>,
+pub(crate) struct Prepared {
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) crcs: Vec<u32>,
 }
 
 impl Prepared {
     /// Computes the checksums; outside of the lock.
-    pub(super) fn new(operations: Vec<Operation>) -> Prepared {
+    pub(crate) fn new(operations: Vec<Operation>) -> Prepared {
         let mut crcs = Vec::new();
         for operation in &operations {
             if let Operation::Append { region, entries } = operation {
@@ -48,7 +48,7 @@ impl Prepared {
 
 impl State {
     /// Appends a batch, or refuses it and changes nothing.
-    pub(super) fn append(&mut self, batch: Prepared) -> Result<Ticket> {
+    pub(crate) fn append(&mut self, batch: Prepared) -> Result<Ticket> {
         self.check(&batch.operations)?;
         let size = size(&batch.operations);
         Pending::check(size)?;
@@ -140,7 +140,7 @@ impl State {
     /// Writes again what is read of entries that have to leave their segment, if they still lie there, and the records
     /// of `region` in that segment. Gives where the entries lie as soon as the group is durable; until then they are
     /// read where they were.
-    pub(super) fn rewrite(
+    pub(crate) fn rewrite(
         &mut self,
         segment: Ordinal,
         region: u64,
@@ -193,20 +193,20 @@ impl State {
 
 /// An entry that has to leave its segment.
 #[derive(Debug)]
-pub(super) struct Rewrite {
-    pub(super) index: u64,
-    pub(super) location: Location,
-    pub(super) kind: u8,
-    pub(super) data: Bytes,
+pub(crate) struct Rewrite {
+    pub(crate) index: u64,
+    pub(crate) location: Location,
+    pub(crate) kind: u8,
+    pub(crate) data: Bytes,
 }
 
 /// An entry that lies elsewhere once a group is durable.
 #[derive(Debug)]
-pub(super) struct Relocation {
-    pub(super) region: u64,
-    pub(super) index: u64,
-    pub(super) old: Location,
-    pub(super) new: Location,
+pub(crate) struct Relocation {
+    pub(crate) region: u64,
+    pub(crate) index: u64,
+    pub(crate) old: Location,
+    pub(crate) new: Location,
 }
 
 /// The entries in front that have consecutive indexes and the same term.

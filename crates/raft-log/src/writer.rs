@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, fmt, sync::Arc};
 
-use super::{
+use crate::{
     Result, Ticket,
     format::{self, FRAME_BYTES, Frame, FrameKind, VERSION},
     log::Shared,
@@ -14,32 +14,32 @@ use super::{
 /// What makes the log durable and keeps its house. There is one, and it is owned: by the thread of the log, or by
 /// whoever has the duty to commit.
 pub struct RaftLogWriter {
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     /// The segment that is written to.
-    pub(super) open: Option<OpenSegment>,
+    pub(crate) open: Option<OpenSegment>,
     /// Full segments that have no footer yet.
-    pub(super) full: VecDeque<OpenSegment>,
-    pub(super) spares: Spares,
+    pub(crate) full: VecDeque<OpenSegment>,
+    pub(crate) spares: Spares,
     /// The oldest segment that counts, as the last durable group says it.
-    pub(super) durable_oldest: u64,
+    pub(crate) durable_oldest: u64,
     buffer: Vec<u8>,
 }
 
 /// A segment without a footer.
 #[derive(Debug)]
-pub(super) struct OpenSegment {
-    pub(super) ordinal: Ordinal,
-    pub(super) name: u64,
-    pub(super) capacity: u32,
-    pub(super) file: Arc<SegmentFile>,
+pub(crate) struct OpenSegment {
+    pub(crate) ordinal: Ordinal,
+    pub(crate) name: u64,
+    pub(crate) capacity: u32,
+    pub(crate) file: Arc<SegmentFile>,
     /// Where the groups end.
-    pub(super) end: u32,
+    pub(crate) end: u32,
     /// How far the file reaches: what is written beyond has blocks to be found for it, which a sync then waits for.
-    pub(super) reach: u32,
+    pub(crate) reach: u32,
     /// The number of the last group.
-    pub(super) last_number: u64,
+    pub(crate) last_number: u64,
     /// What the footer will hold.
-    pub(super) footer: Vec<u8>,
+    pub(crate) footer: Vec<u8>,
 }
 
 /// A write buffer that a large group has grown is given back.
@@ -52,7 +52,7 @@ const FULL_MAX: usize = 1;
 const GROW_BYTES_MIN: u32 = 64 << 10;
 
 impl RaftLogWriter {
-    pub(super) fn new(
+    pub(crate) fn new(
         shared: Arc<Shared>,
         open: Option<OpenSegment>,
         spares: Spares,
@@ -80,7 +80,7 @@ impl RaftLogWriter {
     }
 
     /// Writes the groups that wait. The caller poisons the log if it fails.
-    pub(super) fn write_pending(&mut self) -> crate::Result<Ticket> {
+    pub(crate) fn write_pending(&mut self) -> engine::Result<Ticket> {
         let (groups, ticket, oldest) = {
             let mut state = self.shared.state();
             (state.pending.take(), state.pending.ticket, state.oldest)
@@ -103,7 +103,7 @@ impl RaftLogWriter {
         Ok(ticket)
     }
 
-    fn write_group(&mut self, group: Group, oldest: u64) -> crate::Result<()> {
+    fn write_group(&mut self, group: Group, oldest: u64) -> engine::Result<()> {
         if self.open.as_ref().is_none_or(|open| open.ordinal != group.segment) {
             self.change_segment(&group)?;
         }
@@ -160,7 +160,7 @@ impl RaftLogWriter {
     }
 
     /// Goes on to the segment of `group`: a spare if there is one, else a new file that grows.
-    fn change_segment(&mut self, group: &Group) -> crate::Result<()> {
+    fn change_segment(&mut self, group: &Group) -> engine::Result<()> {
         self.full.extend(self.open.take());
         while FULL_MAX < self.full.len() {
             self.finish_oldest_full()?;
@@ -197,7 +197,7 @@ impl RaftLogWriter {
     }
 
     /// Writes the footer of the full segment that has waited longest.
-    pub(super) fn finish_oldest_full(&mut self) -> crate::Result<()> {
+    pub(crate) fn finish_oldest_full(&mut self) -> engine::Result<()> {
         let Some(full) = self.full.pop_front() else { return Ok(()) };
         let OpenSegment { name, capacity, file, end, last_number, footer: mut bytes, .. } = full;
         let frame = Frame {

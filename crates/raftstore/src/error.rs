@@ -1,6 +1,5 @@
 //! Why a store stops or cannot start. What a request is answered is a [`types::RegionError`].
 
-use engine::raft_log;
 use types::{Code, RegionId, codec::DecodeError};
 
 /// The store can't go on, or not begin.

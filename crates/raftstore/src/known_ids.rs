@@ -9,11 +9,9 @@
 //! - Members of two regions with one id may hear each other, since messages are addressed by ids. They tell by the first key
 //!   ([`is_another`]), which all messages have that may begin a conversation.
 
-use engine::{
-    Engine,
-    raft_log::{self, LogEntry, RaftLog},
-};
+use engine::Engine;
 use raft::{ConfChange, EntryKind};
+use raft_log::{LogEntry, RaftLog};
 use types::{Region, RegionId, codec::DecodeError};
 
 use crate::{
@@ -104,11 +102,9 @@ fn highest_in_entry(region: RegionId, entry: LogEntry) -> Result<u64> {
 mod tests {
     use std::{path::Path, sync::Arc};
 
-    use engine::{
-        MemoryEngine, WriteBatch,
-        raft_log::{LogBatch, Options},
-    };
+    use engine::{MemoryEngine, WriteBatch};
     use raft::{ConfChangeKind, ConfChangeSingle, Entry};
+    use raft_log::{LogBatch, Options};
     use runtime::{Fs, sim::SimFs};
     use types::{Bytes, Peer, PeerId, PeerRole, RegionEpoch, StoreId};
 

@@ -15,7 +15,7 @@
 //!
 //! # What is durable when
 //!
-//! Entries, votes and terms go into the Raft log (`engine::raft_log`), which is synced once for all regions of a turn;
+//! Entries, votes and terms go into the Raft log (`raft_log`), which is synced once for all regions of a turn;
 //! what promises them is sent when that has returned. Applied entries go into the engine with their index, without a
 //! sync. Before the log is compacted, before the log of a region that is gone is removed, and before the file of an
 //! installed snapshot is, the engine is synced (`Output::SyncEngine`). So the log always begins where the engine

@@ -2,8 +2,8 @@
 
 use std::cell::{Cell, RefCell};
 
-use engine::raft_log::{self, LogEntry, RaftLog};
 use raft::{ConfState, Entry, EntryKind, HardState, Snapshot, StorageError};
+use raft_log::{LogEntry, RaftLog};
 use types::RegionId;
 
 use crate::{

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use engine::{
-    Engine,
-    raft_log::{self, RaftLog},
-};
+use engine::Engine;
+use raft_log::RaftLog;
 use types::{Holds, LogPoint, Replica, StoreId};
 
 use crate::{

@@ -4,7 +4,7 @@
 //! Values are records of `types::codec` (length, CRC32C, version); docs/formats.md describes every byte.
 //!
 //! Both records of a region are written in the batch of the data that they speak of, so that they are never ahead of it
-//! and never behind. The log beside them (`engine::raft_log`) has a base of its own; what lies between the two is
+//! and never behind. The log beside them (`raft_log`) has a base of its own; what lies between the two is
 //! applied again at a start.
 
 use engine::{Family, Snapshot, WriteBatch};

@@ -5,8 +5,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use engine::{
     Engine, Kind,
     data_dir::{self, DataDir, Expected, Identity, LockedDir, Owner, Role},
-    raft_log::{self, RaftLog, RaftLogWriter},
 };
+use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::snapshot::Snapshots;
 use runtime::{Fs, sim::SimFs};
 use storage::{StoreIdent, identity};

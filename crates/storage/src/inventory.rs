@@ -1,6 +1,7 @@
 //! What a store knows of its cluster, for whoever has to find out what is left of it.
 
-use engine::{Engine, raft_log::RaftLog};
+use engine::Engine;
+use raft_log::RaftLog;
 use types::{Inventory, Seen};
 
 use crate::{Error, Result, identity, seen_on_disk, shell::to_engine};

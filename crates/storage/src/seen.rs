@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use engine::{Engine, Family, Snapshot, WriteBatch, raft_log::RaftLog};
+use engine::{Engine, Family, Snapshot, WriteBatch};
+use raft_log::RaftLog;
 use raftstore::state::{self, meta_key, payload, record};
 use types::{
     RegionId, Seen, TimeStamp,

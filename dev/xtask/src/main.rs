@@ -67,6 +67,8 @@ fn main() -> ExitCode {
 fn root() -> PathBuf {
     let built_in = || env!("CARGO_MANIFEST_DIR").into();
     let mut root = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(built_in));
+    // The package is dev/xtask.
+    root.pop();
     root.pop();
     root
 }

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     fn packaging() -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging")
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging")
     }
 
     fn setting(file: &str, prefix: &str) -> String {

@@ -111,7 +111,7 @@ fn packages(tree: &str, root: &Path) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    const RAFT: Sources = Sources { crates: &["raft"], files: &["crates/sim/"] };
+    const RAFT: Sources = Sources { crates: &["raft"], files: &["dev/sim/"] };
 
     #[test]
     fn crates_are_folders_and_others_have_versions() {
@@ -135,7 +135,7 @@ mod tests {
         let changes: [(&str, &[u8]); 4] = [
             ("crates/raft/src/lib.rs", b"2"),
             ("crates/raft/Cargo.toml", b"1"),
-            ("crates/sim/tests/it/main.rs", b"1"),
+            ("dev/sim/tests/it/main.rs", b"1"),
             ("Cargo.toml", b"1"),
         ];
         let mut last = before;

@@ -1,8 +1,7 @@
-//! The tests of the engines and of the raft log, one program.
+//! The tests of the engines, as one program.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod contract;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod disk;
 mod memory;
-mod raft_log;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use engine::raft_log::{Bounds, Error, LogBatch, Options, RaftLog, STATE_BYTES_MAX, Ticket};
+use raft_log::{Bounds, Error, LogBatch, Options, RaftLog, STATE_BYTES_MAX, Ticket};
 use runtime::{Fs, Rng, real::RealFs, sim::SimFs};
 use types::Bytes;
 
-use super::model::{Model, any_len, batch, dir, entries, open, small};
+use crate::model::{Model, any_len, batch, dir, entries, open, small};
 
 fn text(log: &RaftLog, region: u64, low: u64, high: u64, max_bytes: usize) -> Vec<String> {
     let entries = log.entries(region, low, high, max_bytes).unwrap();

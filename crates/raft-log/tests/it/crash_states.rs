@@ -15,10 +15,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use engine::raft_log::{Error, Options, RaftLog, RaftLogWriter};
+use raft_log::{Error, Options, RaftLog, RaftLogWriter};
 use runtime::{Fs, Rng, sim::SimFs};
 
-use super::model::{Model, Op, batch, dir, open};
+use crate::model::{Model, Op, batch, dir, open};
 
 /// States of all tests of this file together.
 const STATES: u64 = 200_000;

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use engine::raft_log::{Error, LogBatch, Maintenance, Options, RaftLog, RaftLogWriter, Ticket};
+use raft_log::{Error, LogBatch, Maintenance, Options, RaftLog, RaftLogWriter, Ticket};
 use runtime::{Fs, Rng, sim::SimFs};
 use types::Bytes;
 
-use super::model::{Model, dir, entries, open, small};
+use crate::model::{Model, dir, entries, open, small};
 
 fn append(log: &RaftLog, index: u64) -> Result<Ticket, Error> {
     let mut batch = LogBatch::new();

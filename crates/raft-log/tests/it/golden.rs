@@ -1,10 +1,10 @@
 //! The bytes on disk, field by field, as docs/formats.md describes them. A change here is a new version.
 
-use engine::raft_log::{LogBatch, LogEntry, Options};
+use raft_log::{LogBatch, LogEntry, Options};
 use runtime::{Fs, sim::SimFs};
 use types::Bytes;
 
-use super::model::{dir, open};
+use crate::model::{dir, open};
 
 /// Fields and their bytes in hexadecimal digits.
 type Golden = &'static [(&'static str, &'static str)];

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use engine::raft_log::{Bounds, Error, LogBatch, LogEntry, Options, RaftLog, RaftLogWriter};
+use raft_log::{Bounds, Error, LogBatch, LogEntry, Options, RaftLog, RaftLogWriter};
 use runtime::{Fs, Rng, sim::SimFs};
 use types::Bytes;
 

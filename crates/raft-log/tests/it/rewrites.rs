@@ -10,11 +10,11 @@ use std::{
     },
 };
 
-use engine::raft_log::{LogBatch, RaftLog};
+use raft_log::{LogBatch, RaftLog};
 use runtime::{File, Fs, fs::FileLock, sim::SimFs};
 use types::Bytes;
 
-use super::model::{Model, Op, batch, dir, entries, open, small};
+use crate::model::{Model, Op, batch, dir, entries, open, small};
 
 /// A moment of I/O.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -8,11 +8,11 @@ use std::{
     thread,
 };
 
-use engine::raft_log::{Error, LogBatch, LogEntry, Options, RaftLog};
+use raft_log::{Error, LogBatch, LogEntry, Options, RaftLog};
 use runtime::{Rng, sim::SimFs, task};
 use types::Bytes;
 
-use super::model::{Model, batch, open, small};
+use crate::model::{Model, batch, open, small};
 
 const READERS: u64 = 3;
 

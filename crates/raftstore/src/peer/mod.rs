@@ -13,8 +13,8 @@ use std::{
     sync::Arc,
 };
 
-use engine::raft_log::{RaftLog, Ticket};
 use raft::{Config, Message, Node, RoleKind};
+use raft_log::{RaftLog, Ticket};
 use types::{
     Peer as Member, PeerId, Region, RegionError, RegionId, StoreId, TimeStamp,
     marks::{mutant, sometimes},

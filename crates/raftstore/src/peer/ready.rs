@@ -1,7 +1,7 @@
 //! What the core says, done: persist, send, apply, in that order.
 
-use engine::raft_log::{LogBatch, Ticket};
 use raft::{Message, MessageBody, Ready, SnapshotStatus};
+use raft_log::{LogBatch, Ticket};
 use types::{
     KeyRange, Peer as Member, PeerId, RegionError, TimeStamp,
     codec::DecodeError,

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use engine::raft_log::{RaftLog, RaftLogWriter, Ticket};
+use raft_log::{RaftLog, RaftLogWriter, Ticket};
 use runtime::Clock;
 use types::Histogram;
 
@@ -63,7 +63,7 @@ impl LogWriter {
     }
 
     /// Syncs on the caller's thread, which knows that the writer is free.
-    pub(super) fn sync(&self) -> engine::raft_log::Result<Ticket> {
+    pub(super) fn sync(&self) -> raft_log::Result<Ticket> {
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let (appended, begin) = (self.log.statistics().entries, self.clock.monotonic());
         let ticket = writer.sync()?;

@@ -7,11 +7,9 @@ use std::{
     time::Duration,
 };
 
-use engine::{
-    Engine,
-    raft_log::{RaftLog, RaftLogWriter},
-};
+use engine::Engine;
 use raft::ReadMode;
+use raft_log::{RaftLog, RaftLogWriter};
 use runtime::Clock;
 
 use super::{

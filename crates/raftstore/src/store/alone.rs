@@ -11,8 +11,8 @@
 //! Each step may be cut short by a crash: until the new region is durable the store finds the old one again, with a part more
 //! of its log applied, and is asked once more. All that is written has the forms that every version knows.
 
-use engine::raft_log::{LogBatch, RaftLog, Ticket};
 use raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
+use raft_log::{LogBatch, RaftLog, Ticket};
 use types::{
     Bytes, PeerId, PeerRole, Region, RegionEpoch, RegionError, RegionId, marks::sometimes,
 };

@@ -1,6 +1,6 @@
 //! What a store is told, and what it wants: the words between [`Store`](super::Store) and its owner.
 
-use engine::raft_log::Ticket;
+use raft_log::Ticket;
 use types::{
     Bytes, KeyRange, PeerId, Region, RegionEpoch, RegionError, RegionId, StoreId, TimeStamp,
 };

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use engine::raft_log::LogBatch;
+use raft_log::LogBatch;
 use types::{
     Bytes, Region, RegionId, TimeStamp,
     marks::{mutant, sometimes},

@@ -1,7 +1,7 @@
 //! When a region's log is compacted: a leader proposes it, and every peer does it when that is applied and what is applied
 //! is durable in the engine (`AfterSync::Compact`).
 
-use engine::raft_log::RaftLog;
+use raft_log::RaftLog;
 
 use crate::{config::StoreConfig, peer::Peer};
 

@@ -30,10 +30,8 @@ use std::{
     sync::Arc,
 };
 
-use engine::{
-    Engine, Snapshot as EngineSnapshot,
-    raft_log::{LogBatch, RaftLog, Ticket},
-};
+use engine::{Engine, Snapshot as EngineSnapshot};
+use raft_log::{LogBatch, RaftLog, Ticket};
 use rustc_hash::FxHashMap;
 use types::{
     Bytes, KeyRange, PeerId, Region, RegionError, RegionId,

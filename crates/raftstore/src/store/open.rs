@@ -12,10 +12,8 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use engine::{
-    Engine, WriteBatch,
-    raft_log::{LogBatch, RaftLog},
-};
+use engine::{Engine, WriteBatch};
+use raft_log::{LogBatch, RaftLog};
 use types::{Bytes, KeyRange, Region, RegionId, marks::sometimes};
 
 use super::{Destroying, Output, Store, life::first_log};

@@ -14,10 +14,8 @@ use std::{
     sync::Arc,
 };
 
-use engine::{
-    Engine, Family, MemoryEngine,
-    raft_log::{self, LogBatch, RaftLog, RaftLogWriter},
-};
+use engine::{Engine, Family, MemoryEngine};
+use raft_log::{LogBatch, RaftLog, RaftLogWriter};
 use runtime::{Fs, Rng, sim::SimFs};
 use types::{
     Bytes, Cf, KeyRange, Modify, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionError,

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use engine::{Engine, Family, MemoryEngine, Snapshot, raft_log::RaftLog};
+use engine::{Engine, Family, MemoryEngine, Snapshot};
+use raft_log::RaftLog;
 use raftstore::{
     PeerView, RegionReport, StoreConfig, StoreMessage,
     shell::{Commits, Events, Inbox, Options, Parts, StoreHandle, StoreShell, Transport, Waiter},
@@ -166,7 +167,7 @@ impl Cluster {
         let (log, log_writer) = RaftLog::open(
             Arc::clone(&shared),
             &dir("raft"),
-            &engine::raft_log::Options { segment_bytes: 1 << 20, ..Default::default() },
+            &raft_log::Options { segment_bytes: 1 << 20, ..Default::default() },
         )
         .unwrap();
         let parts = Parts {

@@ -9,8 +9,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use engine::{Engine, raft_log::RaftLog};
+use engine::Engine;
 use proto::internal::{self, placement_server::Placement as _};
+use raft_log::RaftLog;
 use runtime::Rng;
 use storage::identity;
 use tokio::sync::Notify;

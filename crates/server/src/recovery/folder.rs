@@ -5,10 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use engine::{
-    data_dir::{self, DataDir, Expected, LockedDir, Owner, Role},
-    raft_log::{self, RaftLog},
-};
+use engine::data_dir::{self, DataDir, Expected, LockedDir, Owner, Role};
+use raft_log::RaftLog;
 use runtime::{Fs, real::RealFs};
 use scheduler::{Store, recovery::Survivor};
 use types::{Code, StoreId};

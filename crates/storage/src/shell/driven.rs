@@ -3,7 +3,7 @@
 
 use std::{fmt, sync::Arc};
 
-use engine::raft_log::RaftLog;
+use raft_log::RaftLog;
 use raftstore::{
     Machine,
     apply::Changes,

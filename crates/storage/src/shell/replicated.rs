@@ -13,7 +13,8 @@ use std::{
     task::Waker,
 };
 
-use engine::{Engine, Snapshot, WriteBatch, raft_log::RaftLog};
+use engine::{Engine, Snapshot, WriteBatch};
+use raft_log::RaftLog;
 use raftstore::{
     StoreConfig, StoreMessage,
     shell::{
@@ -49,7 +50,7 @@ pub struct Replication {
     /// The log of all regions.
     pub log: RaftLog,
     /// Its other end.
-    pub log_writer: engine::raft_log::RaftLogWriter,
+    pub log_writer: raft_log::RaftLogWriter,
     /// The files of region snapshots.
     pub snapshots: Snapshots,
     /// The way to other stores.
@@ -389,7 +390,7 @@ impl Waiter<Answer> for Ticket {
 pub(crate) fn to_engine(error: &raftstore::Error) -> engine::Error {
     match error {
         raftstore::Error::Engine(error) => error.clone(),
-        raftstore::Error::Log(engine::raft_log::Error::Failed(error)) => error.clone(),
+        raftstore::Error::Log(raft_log::Error::Failed(error)) => error.clone(),
         other => engine::Error::Corrupt {
             path: Path::new("the store").to_owned(),
             detail: other.to_string(),

@@ -1,16 +1,16 @@
 //! What a simulated node keeps: the log that stores keep, with the state machine beside it.
 //!
-//! Entries and hard state are those of one group in [`engine::raft_log`]. A *checkpoint*, the state machine at an applied index
+//! Entries and hard state are those of one group in [`raft_log`]. A *checkpoint*, the state machine at an applied index
 //! with the members as of there, lies beside them: batches take effect as a whole, so that it always fits the log. What is
 //! handed over is readable at once through [`raft::Storage`]; the node says when the disk has to have it.
 
 use std::{cell::Cell, path::Path, sync::Arc};
 
-use engine::raft_log::{self, LogBatch, LogEntry, RaftLog, RaftLogWriter};
 use raft::{
     ConfState, Entry, EntryKind, HardState, MemStorage, Snapshot, SnapshotMeta, Storage,
     StorageError,
 };
+use raft_log::{LogBatch, LogEntry, RaftLog, RaftLogWriter};
 use types::{
     Bytes,
     codec::{DecodeError, Reader, Writer},

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::raft_log::RaftLog;
+use raft_log::RaftLog;
 use raftstore::store::Input;
 use runtime::Rng;
 use scheduler::Error;

@@ -72,11 +72,11 @@ impl Step {
 /// The step that `--no-test` leaves out.
 pub(crate) const TEST: &str = "test";
 
-const GROUPS: Sources = Sources { crates: &["raft", "check"], files: &["crates/sim/"] };
+const GROUPS: Sources = Sources { crates: &["raft", "check"], files: &["dev/sim/"] };
 
 const STORES: Sources = Sources {
     crates: &["raftstore", "storage", "txn", "scheduler", "client", "check"],
-    files: &["crates/sim/"],
+    files: &["dev/sim/"],
 };
 
 const PROCESSES: Sources = Sources { crates: &["tinykv", "chaos"], files: &[] };

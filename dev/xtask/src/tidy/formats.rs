@@ -10,8 +10,8 @@ use super::{
 const FORMATS: &str = "docs/formats.md";
 
 /// Crates that write files.
-const CRATES: [&str; 7] =
-    ["types", "runtime", "engine", "storage", "scheduler", "raftstore", "txn"];
+const CRATES: [&str; 8] =
+    ["types", "runtime", "engine", "raft-log", "storage", "scheduler", "raftstore", "txn"];
 
 /// Checks all files.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {

@@ -20,7 +20,10 @@ use super::{
 };
 
 /// Folders whose files are named from the root on.
-const FOLDERS: [&str; 6] = [".ci", "crates", "docs", "proto", "tests", "xtask"];
+const FOLDERS: [&str; 6] = [".ci", "crates", "dev", "docs", "proto", "tests"];
+
+/// The directories that hold crates.
+const CRATE_ROOTS: [&str; 2] = ["crates/", "dev/"];
 
 /// What names of files end with here. `put.md` is a file and `storage.engine` is not.
 const ENDINGS: [&str; 6] = [".md", ".proto", ".py", ".rs", ".sh", ".toml"];
@@ -63,7 +66,7 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
 }
 
 fn is_page(path: &str) -> bool {
-    let is_crate_page = path.starts_with("crates/") && path.ends_with("/src/lib.rs");
+    let is_crate_page = crate_of(path).is_some() && path.ends_with("/src/lib.rs");
     is_crate_page || path.ends_with(".md") && (path.starts_with("docs/") || !path.contains('/'))
 }
 
@@ -157,7 +160,13 @@ impl<'a> Sources<'a> {
     }
 
     fn is_crate(&self, name: &str) -> bool {
-        self.defined.contains_key(format!("crates/{name}/src/lib.rs").as_str())
+        self.crate_dir(name).is_some()
+    }
+
+    /// The directory of a library crate, named as in Cargo or as in Rust.
+    fn crate_dir(&self, name: &str) -> Option<String> {
+        let mut dirs = CRATE_ROOTS.iter().map(|root| format!("{root}{}", name.replace('_', "-")));
+        dirs.find(|dir| self.defined.contains_key(format!("{dir}/src/lib.rs").as_str()))
     }
 
     /// Whether there is a file or folder at the path.
@@ -174,7 +183,7 @@ impl<'a> Sources<'a> {
             return Ok(vec![quoted.to_owned()]);
         }
         let in_crate = |krate: &str, rest: &str| {
-            let path = format!("crates/{krate}/src/{rest}");
+            let path = format!("{}/src/{rest}", self.crate_dir(krate)?);
             self.has(&path).is_ok().then(|| vec![path])
         };
         if let Some((krate, rest)) =
@@ -209,8 +218,7 @@ impl<'a> Sources<'a> {
             let found = is_plain || self.words.contains(first);
             return if found { Ok(()) } else { Err(format!("no code has the name {first}")) };
         }
-        if is_from_crate {
-            let folder = format!("crates/{first}");
+        if let Some(folder) = self.crate_dir(first) {
             let missing = path[1..].iter().find(|name| !is_defined(&folder, name));
             return missing.map_or(Ok(()), |name| Err(format!("there is no {name} in {folder}")));
         }
@@ -244,7 +252,12 @@ fn is_at(file: &str, path: &str) -> bool {
 }
 
 fn crate_of(path: &str) -> Option<String> {
-    path.strip_prefix("crates/")?.split('/').next().map(str::to_owned)
+    CRATE_ROOTS
+        .iter()
+        .find_map(|root| path.strip_prefix(root))?
+        .split('/')
+        .next()
+        .map(str::to_owned)
 }
 
 /// The parts of a name like `Node::step`, `raft::Node` or `max_ts`; nothing if the text is something else.

@@ -15,10 +15,8 @@ use std::{
     time::Duration,
 };
 
-use engine::{
-    Engine, MemoryEngine,
-    raft_log::{self, RaftLog},
-};
+use engine::{Engine, MemoryEngine};
+use raft_log::RaftLog;
 use raftstore::{
     RegionReport, StoreConfig, StoreMessage,
     shell::{Events, Transport},

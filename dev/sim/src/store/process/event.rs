@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use engine::{Snapshot, raft_log::Ticket};
+use engine::Snapshot;
 use raft::MessageBody as RaftBody;
+use raft_log::Ticket;
 use raftstore::{
     StoreMessage,
     apply::Applied,

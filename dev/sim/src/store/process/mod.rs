@@ -12,11 +12,9 @@ mod work;
 
 use std::{collections::VecDeque, path::Path, sync::Arc, time::Duration};
 
-use engine::{
-    Engine,
-    raft_log::{self, RaftLog, RaftLogWriter},
-};
+use engine::Engine;
 use raft::ReadMode;
+use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::{
     Applier, Error, Store, StoreConfig,
     apply::Task,

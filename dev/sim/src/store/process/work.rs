@@ -1,6 +1,6 @@
 //! What takes its time on a machine: the sync of the log, and the applier.
 
-use engine::raft_log::Ticket;
+use raft_log::Ticket;
 use raftstore::{
     apply::{Applied, Task},
     split_check::{KeyForm, SplitJob},
