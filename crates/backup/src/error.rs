@@ -13,7 +13,7 @@ pub enum Error {
     Cluster(#[from] client::Error),
     /// The place of the backups fails.
     #[error("{name}: {reason}")]
-    Place {
+    Storage {
         /// Which file or folder.
         name: String,
         /// What happened.
@@ -74,7 +74,7 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Error::Cluster(error) => error.code(),
-            Error::Place { .. } | Error::Unconditional { .. } => Code::BackupStorage,
+            Error::Storage { .. } | Error::Unconditional { .. } => Code::BackupStorage,
             Error::Damaged { .. } => Code::BackupDamaged,
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) => Code::BackupNotFound,

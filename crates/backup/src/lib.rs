@@ -39,7 +39,7 @@ pub use manifest::{Head, KeyForm, Manifest, Section, Space};
 pub use piece::{Piece, PieceId};
 pub use shell::{
     BackupDone, BackupOptions, Candidates, Damage, Extent, Folder, Objects, OnConflict, Pairs, Pin,
-    Place, Progress, Pruned, Repository, RestoreDone, RestoreOptions, S3_SCHEME, Verified, back_up,
-    prune, restore, verify, write,
+    Progress, Pruned, Repository, RestoreDone, RestoreOptions, S3_SCHEME, Storage, Verified,
+    back_up, prune, restore, verify, write,
 };
 pub use target::Target;

@@ -49,13 +49,13 @@ const LINES_PREFETCHED: usize = 8;
 /// The cache. By default it keeps nothing.
 #[derive(Default)]
 pub(crate) struct RowCache {
-    sets: Box<[Place]>,
+    sets: Box<[AlignedSet]>,
 }
 
 /// A set in cache lines of its own, a pair that processors load together.
 #[derive(Default)]
 #[repr(align(128))]
-struct Place(Mutex<Set>);
+struct AlignedSet(Mutex<Set>);
 
 #[derive(Default)]
 struct Set {
@@ -86,7 +86,7 @@ impl RowCache {
     /// A cache of about `bytes`; 0 keeps nothing.
     pub(crate) fn new(bytes: u64) -> RowCache {
         let sets = usize::try_from(bytes).unwrap_or(usize::MAX) / SET_BYTES;
-        RowCache { sets: (0..sets).map(|_| Place::default()).collect() }
+        RowCache { sets: (0..sets).map(|_| AlignedSet::default()).collect() }
     }
 
     /// What snapshot `number` has under `key`: a value or nothing; `None` if that is not known here.
@@ -102,7 +102,7 @@ impl RowCache {
     pub(crate) fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
         let mut places = Vec::with_capacity(keys.len());
         places.extend(keys.iter().filter_map(|key| self.place(family, key)));
-        places.iter().for_each(|(place, _)| prefetch::<Place>(place));
+        places.iter().for_each(|(place, _)| prefetch::<AlignedSet>(place));
         let each_row = |load: fn(&Row)| {
             for (place, tag) in &places {
                 let set = lock(place);
@@ -242,7 +242,7 @@ impl RowCache {
     }
 
     /// The place of a key's set, and the key's tag.
-    fn place(&self, family: Family, key: &[u8]) -> Option<(&Place, u16)> {
+    fn place(&self, family: Family, key: &[u8]) -> Option<(&AlignedSet, u16)> {
         if self.sets.is_empty() {
             return None;
         }
@@ -253,7 +253,7 @@ impl RowCache {
     }
 }
 
-fn lock(set: &Place) -> MutexGuard<'_, Set> {
+fn lock(set: &AlignedSet) -> MutexGuard<'_, Set> {
     set.0.lock().expect("nobody panics with a set in hand")
 }
 

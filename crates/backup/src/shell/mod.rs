@@ -8,11 +8,11 @@ mod lease;
 mod objects;
 mod pairs;
 mod patience;
-mod place;
 mod prune;
 mod repository;
 mod restore;
 mod s3;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -27,11 +27,11 @@ pub use backup::{BackupDone, BackupOptions, back_up};
 pub use base::Extent;
 pub use objects::Objects;
 pub use pairs::Pairs;
-pub use place::{Folder, Pin, Place};
 pub use prune::{Pruned, prune};
 pub use repository::{Candidates, Repository};
 pub use restore::{OnConflict, RestoreDone, RestoreOptions, restore};
 pub use s3::SCHEME as S3_SCHEME;
+pub use storage::{Folder, Pin, Storage};
 pub use verify::{Damage, Verified, verify};
 pub use write::write;
 

@@ -14,7 +14,7 @@ use runtime::{Rng, fs::FileLock};
 use types::Bytes;
 
 use super::{
-    Pin, Place,
+    Pin, Storage,
     lease::{LEASE, Lease, REQUEST, Renewed, Watched, retrying, watch},
 };
 use crate::{Error, Result};
@@ -53,7 +53,7 @@ impl Objects {
         // What a server says is in XML, after a long story about the request; its sentence is enough.
         let said = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
         let reason = said.map_or(&*text, |(said, _)| said).to_owned();
-        Error::Place { name: format!("{}/{name}", self.name), reason }
+        Error::Storage { name: format!("{}/{name}", self.name), reason }
     }
 
     /// Runs an idempotent write. Each attempt first checks that this process still holds the lock.
@@ -89,7 +89,7 @@ fn pin_prefix(name: &str) -> String {
     format!("{READERS}/{}.", name.replace('/', "."))
 }
 
-impl Place for Objects {
+impl Storage for Objects {
     fn name(&self) -> String {
         self.name.clone()
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use client::LastingPair;
 use types::{ClusterId, codec::DecodeError};
 
-use super::Place;
+use super::Storage;
 use crate::{Error, Manifest, Piece, PieceId, Result};
 
 const BACKUPS: &str = "backups";
@@ -18,7 +18,7 @@ pub(super) const FOLDERS: [&str; 3] = [BACKUPS, PIECES, UNFINISHED];
 /// The backups of a place. Clones are the same.
 #[derive(Clone, Debug)]
 pub struct Repository {
-    place: Arc<dyn Place>,
+    storage: Arc<dyn Storage>,
 }
 
 /// The backups that a restore can choose from.
@@ -41,16 +41,16 @@ pub(super) struct Unfinished {
 }
 
 impl Repository {
-    /// Those in `place`.
-    pub fn new(place: Arc<dyn Place>) -> Repository {
-        Repository { place }
+    /// The backups in `storage`.
+    pub fn new(storage: Arc<dyn Storage>) -> Repository {
+        Repository { storage }
     }
 
     /// Does `work` while nobody else writes to the place.
     pub(super) async fn alone<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let lock = self.place.lock().await?;
+        let lock = self.storage.lock().await?;
         let done = work.await;
-        self.place.unlock(lock).await;
+        self.storage.unlock(lock).await;
         done
     }
 
@@ -63,8 +63,8 @@ impl Repository {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let path = format!("{BACKUPS}/{name}");
-        let pin = self.place.pin(&path).await.ok();
-        let check = async || match self.place.get(&path).await? {
+        let pin = self.storage.pin(&path).await.ok();
+        let check = async || match self.storage.get(&path).await? {
             Some(_) => Ok(()),
             None => Err(Error::NotFound(format!("backup {name} was pruned"))),
         };
@@ -87,7 +87,7 @@ impl Repository {
     /// # Errors
     /// The place can't be read.
     pub async fn names(&self) -> Result<Vec<String>> {
-        let mut names = self.place.list(BACKUPS).await?;
+        let mut names = self.storage.list(BACKUPS).await?;
         names.retain(|name| is_backup_name(name));
         names.sort();
         Ok(names)
@@ -101,10 +101,10 @@ impl Repository {
         let found =
             self.names().await?.into_iter().rfind(|name| name.starts_with(wanted.unwrap_or("")));
         found.ok_or_else(|| {
-            let place = self.place.name();
+            let storage = self.storage.name();
             Error::NotFound(match wanted {
-                Some(wanted) => format!("{place} has no backup {wanted}"),
-                None => format!("{place} has no backup"),
+                Some(wanted) => format!("{storage} has no backup {wanted}"),
+                None => format!("{storage} has no backup"),
             })
         })
     }
@@ -142,7 +142,7 @@ impl Repository {
     /// It is not there, or damaged.
     pub async fn manifest(&self, name: &str) -> Result<Manifest> {
         let path = format!("{BACKUPS}/{name}");
-        let file = self.place.get(&path).await?;
+        let file = self.storage.get(&path).await?;
         let file = file.ok_or_else(|| Error::NotFound(format!("there is no {path}")))?;
         let manifest =
             Manifest::decode(&file).map_err(|error| Error::undecodable(path.clone(), error))?;
@@ -157,17 +157,17 @@ impl Repository {
 
     pub(super) async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {
         let name = format!("{BACKUPS}/{}", manifest.head.name());
-        self.place.put(&name, manifest.encode()).await
+        self.storage.put(&name, manifest.encode()).await
     }
 
     /// Removes a manifest unless a reader has pinned it. Returns whether the manifest is gone.
     pub(super) async fn remove_manifest(&self, name: &str) -> Result<bool> {
-        self.place.remove_unless_pinned(&format!("{BACKUPS}/{name}")).await
+        self.storage.remove_unless_pinned(&format!("{BACKUPS}/{name}")).await
     }
 
     /// The pieces that are there, whole or not.
     pub(super) async fn pieces(&self) -> Result<BTreeSet<PieceId>> {
-        let names = self.place.list(PIECES).await?;
+        let names = self.storage.list(PIECES).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -177,7 +177,7 @@ impl Repository {
     /// It is not there, or damaged.
     pub async fn pairs(&self, piece: &Piece) -> Result<Vec<LastingPair>> {
         let name = piece_name(piece.id);
-        let Some(file) = self.place.get(&name).await? else {
+        let Some(file) = self.storage.get(&name).await? else {
             return Err(Error::Damaged { name, what: "it is missing".to_owned() });
         };
         let piece = piece.clone();
@@ -187,11 +187,11 @@ impl Repository {
     }
 
     pub(super) async fn put_piece(&self, id: PieceId, file: Vec<u8>) -> Result<()> {
-        self.place.put(&piece_name(id), file).await
+        self.storage.put(&piece_name(id), file).await
     }
 
     pub(super) async fn remove_piece(&self, id: PieceId) -> Result<()> {
-        self.place.remove(&piece_name(id)).await
+        self.storage.remove(&piece_name(id)).await
     }
 
     /// What is left of backups that are not finished. A damaged note only costs that its sections are read again.
@@ -199,8 +199,8 @@ impl Repository {
         let mut found = Vec::new();
         let is_note =
             |name: &String| name.split_once('.').is_some_and(|(of, _)| is_backup_name(of));
-        for name in self.place.list(UNFINISHED).await?.into_iter().filter(is_note) {
-            let Some(file) = self.place.get(&format!("{UNFINISHED}/{name}")).await? else {
+        for name in self.storage.list(UNFINISHED).await?.into_iter().filter(is_note) {
+            let Some(file) = self.storage.get(&format!("{UNFINISHED}/{name}")).await? else {
                 continue;
             };
             let manifest = match Manifest::decode(&file) {
@@ -218,16 +218,16 @@ impl Repository {
     /// Notes what is done of a backup; no two notes of it have the same number.
     pub(super) async fn put_unfinished(&self, part: &Manifest, number: usize) -> Result<()> {
         let name = format!("{UNFINISHED}/{}.{number}", part.head.name());
-        self.place.put(&name, part.encode()).await
+        self.storage.put(&name, part.encode()).await
     }
 
     pub(super) async fn remove_note(&self, name: &str) -> Result<()> {
-        self.place.remove(&format!("{UNFINISHED}/{name}")).await
+        self.storage.remove(&format!("{UNFINISHED}/{name}")).await
     }
 
     /// Removes all notes of the backup with this name.
     pub(super) async fn remove_unfinished(&self, backup: &str) -> Result<()> {
-        for name in self.place.list(UNFINISHED).await? {
+        for name in self.storage.list(UNFINISHED).await? {
             if name.split_once('.').is_some_and(|(of, _)| of == backup) {
                 self.remove_note(&name).await?;
             }

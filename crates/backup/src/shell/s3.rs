@@ -58,7 +58,7 @@ impl Objects {
         variable: impl Fn(&str) -> Option<String>,
         connect: impl FnOnce(&str) -> Result<HttpClient, String>,
     ) -> Result<Objects> {
-        let failed = |reason: String| Error::Place { name: name.to_owned(), reason };
+        let failed = |reason: String| Error::Storage { name: name.to_owned(), reason };
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let needed =
             |name: &str| variable(name).ok_or_else(|| failed(format!("{name} is not set")));

@@ -1,4 +1,4 @@
-//! Where backups are: files with names, and nothing that only a disk has.
+//! The storage that holds backups, and its implementation for a local directory.
 
 use std::{
     fmt, io,
@@ -18,9 +18,9 @@ use crate::{Error, Result};
 /// What the names of half-written files end with.
 const HALF_WRITTEN: &str = ".tmp";
 
-/// Where backups are. Names are `folder/file`.
-pub trait Place: fmt::Debug + Send + Sync {
-    /// The place, for people.
+/// Named files in a directory or an object store. Names have the form `directory/file`.
+pub trait Storage: fmt::Debug + Send + Sync {
+    /// The location, for messages.
     fn name(&self) -> String;
 
     /// Writes a file, or replaces it. It is whole and durable when this returns, and never half there.
@@ -47,7 +47,7 @@ pub trait Place: fmt::Debug + Send + Sync {
         ready(()).boxed()
     }
 
-    /// Protects a file from [`Place::remove_unless_pinned`]. The caller needs no lock, and must check afterwards that the file
+    /// Protects a file from [`Storage::remove_unless_pinned`]. The caller needs no lock, and must check afterwards that the file
     /// still exists. A pin ends when it is released, or soon after its process dies.
     fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>>;
 
@@ -106,7 +106,7 @@ impl Folder {
             let at = path.display().to_string();
             let done = tokio::task::spawn_blocking(move || work(&*fs, &path)).await;
             done.unwrap_or_else(|error| Err(io::Error::other(error)))
-                .map_err(|error| Error::Place { name: at, reason: error.to_string() })
+                .map_err(|error| Error::Storage { name: at, reason: error.to_string() })
         }
         .boxed()
     }
@@ -135,7 +135,7 @@ fn make_folder(fs: &dyn Fs, folder: &Path) -> io::Result<()> {
     fs.sync_dir(above.unwrap_or(Path::new(".")))
 }
 
-impl Place for Folder {
+impl Storage for Folder {
     fn name(&self) -> String {
         self.root.display().to_string()
     }

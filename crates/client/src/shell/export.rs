@@ -39,8 +39,8 @@ pub struct Written {
     pub others: u64,
 }
 
-/// Where a part of a range is.
-struct Place {
+/// The part of a range that one region holds, and the connection to its leader.
+struct RegionPart {
     target: Target,
     channel: Channel,
     /// The part, as requests name it.
@@ -62,7 +62,7 @@ impl Client {
     /// The store does not answer, or is older than such requests ([`Code::Unsupported`]). Nothing is tried twice.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
         let layout = self.layout();
-        let Place { target, channel, asked, range } = self.place(layout, range).await?;
+        let RegionPart { target, channel, asked, range } = self.first_part(layout, range).await?;
         let mut store = RawExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let context = Some(wire::context(&target.context, layout));
         let KeyRange { start: start_key, end: end_key } = asked;
@@ -86,7 +86,8 @@ impl Client {
         until: TimeStamp,
     ) -> Result<Written> {
         let layout = self.txn_layout();
-        let Place { target, channel, asked, mut range } = self.place(layout, range).await?;
+        let RegionPart { target, channel, asked, mut range } =
+            self.first_part(layout, range).await?;
         let context = Some(wire::context(&target.context, layout));
         let KeyRange { start: start_key, end: end_key } = asked;
         let (since, until) = (since.0, until.0);
@@ -109,7 +110,7 @@ impl Client {
     }
 
     /// Finds the store that leads the region of `range.start`.
-    async fn place(&self, layout: KeyLayout, range: KeyRange) -> Result<Place> {
+    async fn first_part(&self, layout: KeyLayout, range: KeyRange) -> Result<RegionPart> {
         let asked = layout.request_range(range.clone());
         let location = self.locate(layout, &asked.start).await?;
         let of_region = raw::clamp(&asked, &location.range, layout)?;
@@ -124,7 +125,7 @@ impl Client {
         let connection = self.inner.connections.get(&target.address);
         let connection = connection.map_err(|reason| unreachable(&target, reason))?;
         let range = KeyRange { start: range.start, end };
-        Ok(Place { target, channel: connection.channel(), asked: of_region, range })
+        Ok(RegionPart { target, channel: connection.channel(), asked: of_region, range })
     }
 
     /// What the errors of an answer say, if it has any.

@@ -13,8 +13,8 @@ use std::{
 };
 
 use backup::{
-    BackupDone, BackupOptions, Error, Extent, Folder, OnConflict, Pin, Place, Progress, Repository,
-    RestoreDone, RestoreOptions, Target, back_up, prune, restore, verify,
+    BackupDone, BackupOptions, Error, Extent, Folder, OnConflict, Pin, Progress, Repository,
+    RestoreDone, RestoreOptions, Storage, Target, back_up, prune, restore, verify,
 };
 use client::{Client, Pair, Security, TimeToLive, dial::Way, scheduler::Scheduler};
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
@@ -229,7 +229,7 @@ impl<F> std::fmt::Debug for Hooked<F> {
     }
 }
 
-impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Place for Hooked<F> {
+impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F> {
     fn name(&self) -> String {
         self.0.name()
     }
@@ -268,7 +268,7 @@ fn mortal(dir: &Path, writes: usize) -> Repository {
     let done = AtomicUsize::new(0);
     Repository::new(Arc::new(Hooked(Folder::new(dir), move |access: Access<'_>| match access {
         Access::Write if writes <= done.fetch_add(1, Ordering::Relaxed) => {
-            Err(Error::Place { name: "killed".to_owned(), reason: String::new() })
+            Err(Error::Storage { name: "killed".to_owned(), reason: String::new() })
         }
         _ => Ok(()),
     })))

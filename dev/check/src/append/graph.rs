@@ -34,8 +34,8 @@ const NAMES: [(&str, &[Edge]); 4] = [
 const G_SINGLE: &str = "G-single: a transaction reads one moment";
 const LONG_FORK: &str = "long fork: readers agree about who was first";
 
-/// A place on a walk: a node, and whether it was reached over a `rw`, after which no other one may come.
-type Place = (usize, bool);
+/// A node on a walk, and whether the walk reached it over an `rw` edge. Two `rw` edges may not follow each other.
+type Visit = (usize, bool);
 
 impl Graph {
     pub(super) fn new(transactions: usize) -> Graph {
@@ -117,7 +117,7 @@ impl Graph {
                 continue;
             }
             // Each place on the way, with the number of the edge that is tried next.
-            let mut way: Vec<(Place, usize)> = vec![((start, false), 0)];
+            let mut way: Vec<(Visit, usize)> = vec![((start, false), 0)];
             seen[start][0] = Seen::OnTheWay;
             while let Some(((node, after_rw), tried)) = way.last_mut() {
                 let (node, after_rw) = (*node, *after_rw);
@@ -139,7 +139,7 @@ impl Graph {
                     }
                     Seen::OnTheWay => {
                         let begin = way.iter().position(|(place, _)| *place == (next, is_rw))?;
-                        let step = |&((node, _), tried): &(Place, usize)| {
+                        let step = |&((node, _), tried): &(Visit, usize)| {
                             (node, self.edges[node][tried - 1].1)
                         };
                         return Some(way[begin..].iter().map(step).collect());

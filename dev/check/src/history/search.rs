@@ -70,8 +70,8 @@ pub(super) enum Stuck<'a> {
     TooMany { worlds: usize, answer: &'a Answer },
 }
 
-/// A world in which an answer still has to be explained.
-struct Place {
+/// A frame of the depth-first search: a state in which one response still needs an explanation.
+struct Frame {
     answer: usize,
     world: World,
     /// Deletions without answer that have been used.
@@ -121,7 +121,7 @@ impl Search {
         let (mut furthest, mut held) = (0, BTreeSet::new());
         let begin = World { content: None, happened: Vec::new() };
         let mut path = Vec::new();
-        let mut entered = Some(Place { answer: 0, world: begin, used: 0, next: 0 });
+        let mut entered = Some(Frame { answer: 0, world: begin, used: 0, next: 0 });
         loop {
             if let Some(mut place) = entered.take() {
                 self.settle(&mut place);
@@ -156,7 +156,7 @@ impl Search {
     }
 
     /// Goes on to the next answer that is not explained. Who changes nothing and sees what is there does no harm.
-    fn settle(&self, place: &mut Place) {
+    fn settle(&self, place: &mut Frame) {
         while let Some(answer) = self.answers.get(place.answer) {
             for other in &answer.under_way {
                 let operation = self.certain[other];
@@ -171,9 +171,9 @@ impl Search {
     }
 
     /// What follows from the next thing that may happen; nothing if all has been tried.
-    fn step(&self, place: &mut Place) -> Option<Place> {
+    fn step(&self, place: &mut Frame) -> Option<Frame> {
         let Answer { under_way, deletes, moment, .. } = &self.answers[place.answer];
-        let Place { answer, world, used, next } = place;
+        let Frame { answer, world, used, next } = place;
         while let Some(other) = under_way.get(*next) {
             *next += 1;
             let operation = self.certain[other];
@@ -184,7 +184,7 @@ impl Search {
             if content == world.content || self.may_go(world, *other, *moment) {
                 let mut world = World { content, happened: world.happened.clone() };
                 world.happens(*other);
-                return Some(Place { answer: *answer, world, used: *used, next: 0 });
+                return Some(Frame { answer: *answer, world, used: *used, next: 0 });
             }
         }
         let is_tried = under_way.len() < *next;
@@ -194,7 +194,7 @@ impl Search {
             return None;
         }
         let world = World { content: None, happened: world.happened.clone() };
-        Some(Place { answer: *answer, world, used: *used + 1, next: 0 })
+        Some(Frame { answer: *answer, world, used: *used + 1, next: 0 })
     }
 
     /// Whether what the key holds may be replaced by operation `by`: a value never comes back, so that everybody who

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use types::Bytes;
 
 use super::*;
-use crate::{PieceId, Place as _, Repository, shell::lease::LEASE};
+use crate::{PieceId, Repository, Storage as _, shell::lease::LEASE};
 
 const KEYS: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "some"), ("AWS_SECRET_ACCESS_KEY", "secret")];

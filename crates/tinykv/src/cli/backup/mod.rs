@@ -15,7 +15,7 @@ use std::{
 };
 
 use backup::{
-    BackupDone, BackupOptions, Extent, Folder, Objects, Place, Progress, Repository, S3_SCHEME,
+    BackupDone, BackupOptions, Extent, Folder, Objects, Progress, Repository, S3_SCHEME, Storage,
     back_up, prune,
 };
 use clap::{Args, Subcommand};
@@ -216,7 +216,7 @@ fn existing(dir: &Path) -> Result<Repository, CliError> {
 
 /// The backups in a folder, or an object store.
 fn repository(dir: &Path) -> Result<Repository, CliError> {
-    let place: Arc<dyn Place> = match dir.to_str().filter(|text| text.contains("://")) {
+    let storage: Arc<dyn Storage> = match dir.to_str().filter(|text| text.contains("://")) {
         None => Arc::new(Folder::new(dir)),
         Some(text) if text.starts_with(S3_SCHEME) => {
             Arc::new(Objects::s3(text, |name| std::env::var(name).ok())?)
@@ -228,14 +228,14 @@ fn repository(dir: &Path) -> Result<Repository, CliError> {
                 .with_remedy("write s3://BUCKET/PREFIX, or the path of a folder"));
         }
     };
-    Ok(Repository::new(place))
+    Ok(Repository::new(storage))
 }
 
 impl From<backup::Error> for CliError {
     fn from(error: backup::Error) -> CliError {
         match error {
             backup::Error::Cluster(error) => error.into(),
-            backup::Error::Place { ref name, .. } if name.starts_with(S3_SCHEME) => {
+            backup::Error::Storage { ref name, .. } if name.starts_with(S3_SCHEME) => {
                 CliError::new(error.code(), error.to_string())
                     .with_cause("The object store is not named in full, can't be reached, or refuses.")
                     .with_remedy(
