@@ -188,6 +188,8 @@ impl LockedDir {
         let Some(lock) = taken else {
             return Err(Error::Locked { path: path.to_owned(), holder: holder(&*fs, &lock_path) });
         };
+        // The operator or an earlier release may have created the directory.
+        fs.make_private(path);
         let format_path = path.join(FORMAT_FILE);
         let bytes = fs.read(&format_path).map_err(|error| failed("read", &format_path, error))?;
         let found = bytes.map(|bytes| decode(&bytes, &format_path)).transpose()?;

@@ -37,6 +37,9 @@ pub trait Fs: fmt::Debug + Send + Sync {
     /// `Ok(None)`: another process, or another caller in this one, holds it.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 
+    /// Makes an existing directory accessible only to its owner, if this process may change it.
+    fn make_private(&self, _dir: &Path) {}
+
     /// Protects the existing file `path` from [`Fs::remove_unless_pinned`] until the result is dropped or the process ends.
     /// A pin needs only read access. The default suits a file system that no other process can see.
     fn pin(&self, _path: &Path) -> io::Result<FileLock> {

@@ -185,6 +185,7 @@ impl Storage for Folder {
             // What a killed process has left half written is its, and nobody writes now.
             for folder in super::repository::FOLDERS.iter().filter(|_| lock.is_some()) {
                 let folder = path.with_file_name(folder);
+                fs.make_private(&folder);
                 for name in names(fs, &folder)?.iter().filter(|name| name.ends_with(HALF_WRITTEN)) {
                     fs.remove(&folder.join(name))?;
                 }

@@ -9,7 +9,7 @@ use std::{
     io::{self, Write},
     os::{
         fd::AsRawFd,
-        unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
+        unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     },
     path::{Path, PathBuf},
     process,
@@ -81,6 +81,14 @@ impl Fs for RealFs {
         // For people who find the lock taken. That it can't be written (a full disk) does not undo the lock.
         let _ = write_holder(&file);
         Ok(Some(FileLock::new((file, entry))))
+    }
+
+    fn make_private(&self, dir: &Path) {
+        let mode = fs::metadata(dir).map(|metadata| metadata.mode()).unwrap_or_default();
+        if mode & 0o077 != 0 {
+            // This fails if another user owns the directory, or if the file system has no modes.
+            let _ = fs::set_permissions(dir, fs::Permissions::from_mode(mode & !0o077));
+        }
     }
 
     fn pin(&self, path: &Path) -> io::Result<FileLock> {

@@ -213,7 +213,7 @@ async fn only_the_owner_can_read_data_backups_and_exports() {
     let dir = tempfile::tempdir().unwrap();
     let [data, backups, export] =
         ["data", "backups", "export.csv"].map(|name| dir.path().join(name));
-    for path in [dir.path(), &data, &backups] {
+    for path in [dir.path(), &data, &data.join("store-1"), &backups, &backups.join("pieces")] {
         std::fs::create_dir_all(path).unwrap();
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
@@ -222,4 +222,7 @@ async fn only_the_owner_can_read_data_backups_and_exports() {
     tinykv(&cluster, &["backup", backups.to_str().unwrap()]);
     tinykv(&cluster, &["export", export.to_str().unwrap()]);
     assert_eq!(readable_by_others(dir.path()), [""; 0]);
+    for existing in [data.join("store-1"), backups.join("pieces")] {
+        assert_eq!(existing.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    }
 }
