@@ -11,7 +11,7 @@
 //! was proposed: when it is applied and the region has changed meanwhile, it changes nothing, at every peer alike.
 
 use types::{
-    Bytes, KeyRange, Peer, PeerId, RegionEpoch, RegionId,
+    Bytes, Peer, PeerId, RegionEpoch, RegionId,
     codec::{DecodeError, Reader, Writer},
 };
 
@@ -175,35 +175,13 @@ fn len32(len: usize) -> u32 {
     u32::try_from(len).expect("a list of an admin command is short")
 }
 
-/// Why a split is impossible in `range`; `None` if it is possible. `peers`: how many the region has.
-pub(crate) fn refuse_split(
-    range: &KeyRange,
-    peers: usize,
-    children: &[SplitChild],
-) -> Option<&'static str> {
-    let mut before = &range.start;
-    if children.is_empty() {
-        return Some("a split has at least one key");
-    }
-    for child in children {
-        if child.start <= *before || !range.contains(&child.start) {
-            return Some("split keys ascend, and lie strictly inside of the region");
-        }
-        if child.peer_ids.len() != peers {
-            return Some("a new region has as many peers as the old one");
-        }
-        before = &child.start;
-    }
-    None
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use types::{PeerRole, StoreId};
 
     use super::*;
 
-    fn child() -> SplitChild {
+    pub(crate) fn child() -> SplitChild {
         SplitChild {
             start: Bytes::from_static(b"m"),
             region_id: RegionId(2),
@@ -241,20 +219,5 @@ mod tests {
         let bytes = Payload::Write { version: 1, command: Bytes::from_static(b"abc") }.encode();
         let Ok(Payload::Write { command, .. }) = Payload::decode(&bytes) else { panic!() };
         assert_eq!(command.as_ptr(), bytes[9..].as_ptr());
-    }
-
-    #[test]
-    fn impossible_splits_are_refused() {
-        let range = KeyRange::new("a", "z");
-        assert_eq!(refuse_split(&range, 2, &[child()]), None);
-        for (range, peers, children) in [
-            (KeyRange::new("a", "z"), 2, vec![]),
-            (KeyRange::new("m", "z"), 2, vec![child()]),
-            (KeyRange::new("a", "m"), 2, vec![child()]),
-            (KeyRange::new("a", "z"), 3, vec![child()]),
-            (KeyRange::new("a", "z"), 2, vec![child(), child()]),
-        ] {
-            assert!(refuse_split(&range, peers, &children).is_some(), "{range:?} {children:?}");
-        }
     }
 }

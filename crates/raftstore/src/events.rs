@@ -1,36 +1,20 @@
-//! What a store is told, and what it wants: the words between [`Store`](super::Store) and its owner.
+//! The inputs that a driver feeds to a [`Store`](crate::Store), and the outputs that the driver must perform.
 
 use raft_log::Ticket;
 use types::{
     Bytes, KeyRange, PeerId, Region, RegionEpoch, RegionError, RegionId, StoreId, TimeStamp,
 };
 
-use super::Request;
 use crate::{
     apply::{Applied, Task},
     message::StoreMessage,
     peer::view::{Lease, PeerView},
     report::RegionReport,
+    request::{DiskRoom, Request, Response, Token},
     snapshot::Descriptor,
     split_check::{SplitCheck, SplitJob},
     state::ApplyState,
 };
-
-/// Names a request that waits for its answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(pub u64);
-
-/// What a store's disk has room for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DiskRoom {
-    /// Nothing: leaders here take no writes.
-    None,
-    /// The ends of what is under way, and deletions.
-    Little,
-    /// Everything.
-    #[default]
-    Enough,
-}
 
 /// What a store is told.
 #[derive(Debug)]
@@ -151,7 +135,7 @@ pub enum Output<A> {
         /// The answer.
         result: Result<Response<A>, RegionError>,
     },
-    /// A read may go on: take a snapshot of the engine, then see with [`check_read`](super::check_read) whether the region
+    /// A read may go on: take a snapshot of the engine, then see with [`check_read`](crate::store::check_read) whether the region
     /// is still the one that was asked for, then read.
     Read {
         /// Which request.
@@ -209,7 +193,7 @@ pub enum Output<A> {
     },
     /// Look at a region ([`SplitJob::run`]), and say [`Input::SplitChecked`].
     CheckSplit(SplitJob),
-    /// Ask the scheduler for ids, one for each key, and request [`RequestKind::Split`](super::RequestKind::Split) with them.
+    /// Ask the scheduler for ids, one for each key, and request [`RequestKind::Split`](crate::store::RequestKind::Split) with them.
     AskSplit {
         /// The region that is to be cut, as it is now.
         region: Region,
@@ -228,15 +212,4 @@ pub enum Output<A> {
         /// In the order of their keys; the first one keeps its id.
         regions: Vec<Region>,
     },
-}
-
-/// What a request is answered.
-#[derive(Debug)]
-pub enum Response<A> {
-    /// A write was carried out.
-    Written(A),
-    /// The region was changed; these are the ones that have come of it.
-    Changed(Vec<Region>),
-    /// It was begun.
-    Begun,
 }

@@ -13,6 +13,16 @@
 //!                                        apply/ Applier ◄───────┘ committed entries, snapshots
 //! ```
 //!
+//! # Layout
+//!
+//! | directory | contents |
+//! |---|---|
+//! | `peer/` | one replica of one region. It does not import `store/`. |
+//! | `store/` | all peers of a store, the map of their key ranges, and the components that work across peers |
+//! | `apply/` | the applier |
+//! | `admin/` | one file per command that changes a region, with its propose, apply and post-apply steps |
+//! | `shell/` | the threads that drive the store and the applier |
+//!
 //! # What is durable when
 //!
 //! Entries, votes and terms go into the Raft log (`raft_log`), which is synced once for all regions of a turn;
@@ -22,10 +32,12 @@
 //! certainly is, or a snapshot's file is there that says the rest; anything else refuses to start (`store/open.rs`).
 #![forbid(unsafe_code)]
 
+mod admin;
 pub mod apply;
 mod command;
 mod config;
 mod error;
+mod events;
 mod known_ids;
 mod log_storage;
 pub mod message;
@@ -33,6 +45,7 @@ mod mutants;
 mod peer;
 mod replicas;
 mod report;
+mod request;
 pub mod shell;
 pub mod snapshot;
 pub mod split_check;

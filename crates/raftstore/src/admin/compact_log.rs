@@ -1,18 +1,26 @@
-//! When a region's log is compacted: a leader proposes it, and every peer does it when that is applied and what is applied
-//! is durable in the engine (`AfterSync::Compact`).
+//! CompactLog: truncates a region's Raft log. Each replica truncates once the applied entries are durable in its engine.
 
-use raft_log::RaftLog;
+use raft_log::{LogBatch, RaftLog};
+use types::{PeerId, RegionId, marks::mutant};
 
-use crate::{config::StoreConfig, peer::Peer};
+use crate::{
+    apply::{AppliedRegion, Effect, Outcome},
+    command::{AdminCommand, Payload},
+    config::StoreConfig,
+    error::Result,
+    peer::Peer,
+    store::AfterSync,
+};
 
 /// Has the log of a region compacted if it has many entries, or large ones. Followers that are a little behind are spared.
 /// One that answers, and needs more than that, gets a snapshot or just had one: it would need another, so that the log may
 /// grow until it is as large as the region.
-pub(super) fn compact_if_long(config: &StoreConfig, log: &RaftLog, peer: &mut Peer) {
+pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Peer) {
     let region = peer.region_id().0;
     let Some(bounds) = log.bounds(region) else { return };
     let (applied, bytes) = (peer.applied.index, log.bytes(region));
-    let is_long = bounds.base_index.max(peer.compacting) + config.log_gc_entries <= applied;
+    let is_long =
+        bounds.base_index.max(peer.proposed_admin.compact_index) + config.log_gc_entries <= applied;
     let is_large = config.log_gc_bytes < bytes;
     if !is_long && !is_large {
         return;
@@ -24,12 +32,41 @@ pub(super) fn compact_if_long(config: &StoreConfig, log: &RaftLog, peer: &mut Pe
     let silence = u64::from(config.core.election_ticks);
     let catches_up =
         |member: raft::PeerStatus| member.silent_ticks < silence && member.matched < spared;
-    if bytes < peer.extent.size && peer.node.peers().any(catches_up) {
+    if bytes < peer.size.bytes && peer.node.peers().any(catches_up) {
         return;
     }
     let slowest = peer.node.peers().map(|peer| peer.matched).min().unwrap_or(applied);
     let index = slowest.max(spared).min(applied.saturating_sub(1));
     if bounds.base_index < index {
-        peer.compact_log(index);
+        let command = AdminCommand::CompactLog { index };
+        let payload = Payload::Admin { epoch: peer.region.epoch, command };
+        // If Raft drops the proposal, the next check repeats it.
+        if peer.node.propose(payload.encode()).is_ok() {
+            peer.proposed_admin.compact_index = index;
+        }
     }
+}
+
+/// Applies the command, which changes nothing in the engine.
+pub(crate) fn apply<A>(known: &AppliedRegion, index: u64, effects: &mut Vec<Effect>) -> Outcome<A> {
+    effects.push(Effect::CompactLog { index: index.min(known.applied.index) });
+    Outcome::Changed(Vec::new())
+}
+
+/// Schedules the truncation for after the next engine sync.
+pub(crate) fn post_apply(
+    log: &RaftLog,
+    region_id: RegionId,
+    peer_id: PeerId,
+    index: u64,
+    after_sync: &mut Vec<AfterSync>,
+) -> Result<()> {
+    if mutant!("log_compacted_before_engine_sync") {
+        let mut batch = LogBatch::new();
+        batch.compact_to(region_id.0, index);
+        log.append(batch)?;
+    } else {
+        after_sync.push(AfterSync::CompactLog(region_id, peer_id, index));
+    }
+    Ok(())
 }

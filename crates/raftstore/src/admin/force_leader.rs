@@ -1,37 +1,43 @@
-//! Regions that go on though the majority of their voters is gone for good, because an operator has said so.
+//! Force leader: unsafe recovery of a region that has permanently lost its quorum, on an operator's request.
 //!
-//! The peer that was chosen carries out its whole log, also what nobody knows to be committed: some of it was acknowledged.
-//! Then it is the only member, under an epoch that nobody else can have reached, and begins anew. What others of the region
-//! still live learn from it that they are gone, and replicas are added as to any region that lacks some.
+//! The chosen peer applies its whole log, including entries that are not known to be committed, because some of them may
+//! have been acknowledged. It then restarts as the only member, with an epoch that no other replica can have reached.
+//! Surviving replicas learn from it that they were removed, and the scheduler adds new ones.
 //!
 //! ```text
-//!  go_on_alone ── log is durable ──► the rest of the log, Task::BeAlone ── engine is durable ──► the peer leads alone
+//!  force_leader ── log sync ──► log tail, Task::ForceLeader ── engine sync ──► restart_as_sole_voter
 //! ```
 //!
-//! Each step may be cut short by a crash: until the new region is durable the store finds the old one again, with a part more
-//! of its log applied, and is asked once more. All that is written has the forms that every version knows.
+//! A crash may interrupt any step. Until the new region is durable, the store reopens the old one and the operator's
+//! tool repeats the request. All records use formats that every version can read.
+//!
+//! A range with no surviving replica gets an empty region instead (`create_empty`).
+
+use std::sync::Arc;
 
 use raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use raft_log::{LogBatch, RaftLog, Ticket};
 use types::{
-    Bytes, PeerId, PeerRole, Region, RegionEpoch, RegionError, RegionId, marks::sometimes,
+    Bytes, PeerId, PeerRole, Region, RegionEpoch, RegionError, RegionId, TimeStamp,
+    marks::sometimes,
 };
 
-use super::{Output, Store, life::first_log};
 use crate::{
-    apply::Task,
+    apply::{Applied, AppliedRegion, Applier, Effect, Machine, Task},
     error::{Error, Result},
+    events::Output,
     log_storage::from_log,
-    peer::propose::Refusal,
-    state::{self, ApplyState, FIRST_INDEX, FIRST_TERM},
+    request::{Admission, Rejection},
+    state::{self, ApplyState, FIRST_INDEX, FIRST_TERM, conf_of},
+    store::{Store, initial_log},
 };
 
-/// Bytes of entries that are read in one piece.
-const PIECE: usize = 1 << 20;
+/// Bytes of entries that are read in one chunk.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// A peer that waits for its log to be durable.
+/// A stopped peer that waits for its log to be durable.
 #[derive(Debug)]
-pub(super) struct Resting {
+pub(crate) struct PendingForceLeader {
     ticket: Ticket,
     /// What is applied.
     applied: u64,
@@ -42,32 +48,30 @@ pub(super) struct Resting {
 impl<A> Store<A> {
     /// Has the peer of a region go on alone: `wanted` is the region as it is to be, with this store's peer as its only voter.
     /// Nothing happens if that is so already.
-    pub(super) fn go_on_alone(
-        &mut self,
-        epoch: RegionEpoch,
-        wanted: Region,
-    ) -> Result<Result<(), Refusal>> {
+    pub(crate) fn force_leader(&mut self, epoch: RegionEpoch, wanted: Region) -> Result<Admission> {
         let region_id = wanted.id;
-        if self.resting.contains_key(&region_id) {
+        if self.force_leaders.contains_key(&region_id) {
             return Ok(Ok(()));
         }
-        self.wake(region_id);
-        let Some(peer) = self.peers.get(&region_id).filter(|peer| peer.is_initialised()) else {
+        self.hibernator.wake(&mut self.cx, region_id);
+        let Some(peer) =
+            self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized())
+        else {
             return Ok(Err(RegionError::RegionNotFound { region: region_id }.into()));
         };
-        if is_alone(&peer.region, peer.id) {
+        if is_sole_voter(&peer.region, peer.id) {
             return Ok(Ok(()));
         }
         if epoch != peer.region.epoch {
-            return Ok(Err(Refusal::Epoch));
+            return Ok(Err(Rejection::StaleEpoch));
         }
-        if !is_alone(&wanted, peer.id) || wanted.epoch.conf_ver <= epoch.conf_ver {
+        if !is_sole_voter(&wanted, peer.id) || wanted.epoch.conf_ver <= epoch.conf_ver {
             let reason = "who goes on alone is the only voter, under a later epoch";
             return Ok(Err(peer.invalid(reason).into()));
         }
         // A learner never hears that its leader is gone.
         let is_led = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
-        if is_led || peer.installing.is_some() || peer.is_removed {
+        if is_led || !peer.lifecycle.is_active() {
             let reason = "it has a leader, a snapshot is taking its place, or it is on its way out";
             return Ok(Err(peer.busy(reason).into()));
         }
@@ -75,92 +79,140 @@ impl<A> Store<A> {
         // The log is durable up to here when this state is.
         let mut batch = LogBatch::new();
         let first = || HardState { term: FIRST_TERM, ..HardState::default() }.encode();
-        batch.put_state(region_id.0, self.log.state(region_id.0).unwrap_or_else(first));
-        let ticket = self.log.append(batch)?;
-        self.out.push(Output::SyncLog);
-        let Some(peer) = self.end_peer(region_id) else { return Ok(Ok(())) };
-        self.unsettled.push(peer.region.range.clone());
-        let resting = Resting { ticket, applied: peer.applied.index, wanted };
-        self.resting.insert(region_id, resting);
+        batch.put_state(region_id.0, self.cx.log.state(region_id.0).unwrap_or_else(first));
+        let ticket = self.cx.log.append(batch)?;
+        self.cx.out.push(Output::SyncLog);
+        let Some(peer) = self.stop_peer(region_id) else { return Ok(Ok(())) };
+        self.regions.reserve_unsynced(peer.region.range.clone());
+        let pending = PendingForceLeader { ticket, applied: peer.applied.index, wanted };
+        self.force_leaders.insert(region_id, pending);
         Ok(Ok(()))
     }
 
     /// Begins a region that nobody has any more, without data.
-    pub(super) fn begin_empty(&mut self, wanted: Region) -> Result<Result<(), RegionError>> {
+    pub(crate) fn create_empty(&mut self, wanted: Region) -> Result<Admission> {
         let region_id = wanted.id;
         let refused = |reason: &str| {
-            Ok(Err(RegionError::Invalid { region: region_id, reason: reason.to_owned() }))
+            Ok(Err(RegionError::Invalid { region: region_id, reason: reason.to_owned() }.into()))
         };
         let [own] = wanted.peers[..] else { return refused("a new region has one peer") };
-        if own.store_id != self.config.store_id || wanted.range.is_empty() {
+        if own.store_id != self.cx.config.store_id || wanted.range.is_empty() {
             return refused("a new region has keys, and its peer is on this store");
         }
-        let known = state::region_state(&*self.engine.snapshot()?, region_id)?;
-        if known.is_some() || self.peers.contains_key(&region_id) {
+        let known = state::region_state(&*self.cx.engine.snapshot()?, region_id)?;
+        if known.is_some() || self.cx.peers.contains_key(&region_id) {
             return refused("a new region has an id that nobody had");
         }
-        let destroying = self.destroying.values().flat_map(|destroying| &destroying.ranges);
-        let mut others = destroying.chain(&self.unsettled);
-        if self.overlaps(&wanted.range, region_id)
-            || others.any(|range| !range.intersect(&wanted.range).is_empty())
+        if self.regions.overlaps(&wanted.range, region_id)
+            || self.regions.is_reserved(&wanted.range)
         {
             return refused("another region has some of these keys");
         }
         sometimes!("store: a region begins again without data");
-        self.unsettled.push(wanted.range.clone());
-        self.out.push(Output::Apply(Task::BeginEmpty { peer_id: own.id, region: wanted }));
+        self.regions.reserve_unsynced(wanted.range.clone());
+        self.cx.out.push(Output::Apply(Task::CreateEmpty { peer_id: own.id, region: wanted }));
         Ok(Ok(()))
     }
 
     /// The log is durable up to `ticket`: those that have waited for it carry out the rest of theirs.
-    pub(super) fn apply_rests(&mut self, ticket: Ticket) -> Result<()> {
-        let ready = self.resting.extract_if(.., |_, resting| resting.ticket <= ticket);
-        for (region_id, Resting { applied, wanted, .. }) in ready {
+    pub(crate) fn apply_log_tails(&mut self, ticket: Ticket) -> Result<()> {
+        let ready = self.force_leaders.extract_if(.., |_, pending| pending.ticket <= ticket);
+        for (region_id, PendingForceLeader { applied, wanted, .. }) in ready {
             let peer_id = wanted.peers.first().map_or(PeerId(0), |peer| peer.id);
-            for entries in rest_of(&self.log, region_id, peer_id, applied)? {
-                self.out.push(Output::Apply(Task::Entries { region_id, peer_id, entries }));
+            for entries in log_tail(&self.cx.log, region_id, peer_id, applied)? {
+                self.cx.out.push(Output::Apply(Task::Entries { region_id, peer_id, entries }));
             }
-            self.out.push(Output::Apply(Task::BeAlone { peer_id, region: wanted }));
+            self.cx.out.push(Output::Apply(Task::ForceLeader { peer_id, region: wanted }));
         }
         Ok(())
     }
 
     /// It is durable that a region is this store's alone: its peer begins.
-    pub(super) fn begin_alone(&mut self, region: Region, applied: ApplyState) -> Result<()> {
+    pub(crate) fn restart_as_sole_voter(
+        &mut self,
+        region: Region,
+        applied: ApplyState,
+    ) -> Result<()> {
         // It may have had more keys before; nobody else has any of them yet.
-        self.unsettled.retain(|range| range.intersect(&region.range).is_empty());
-        let bounds = self.log.bounds(region.id.0);
+        self.regions.release_unsynced_overlapping(&region.range);
+        let bounds = self.cx.log.bounds(region.id.0);
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX) {
-            self.log.append(first_log(region.id, self.log.state(region.id.0)))?;
+            self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
         let Some(own) = region.peers.first().copied() else { return Ok(()) };
-        self.begin_known(region.into(), own, applied)
+        self.restore_peer(region.into(), own, applied)
+    }
+}
+
+impl<M: Machine> Applier<M> {
+    /// The peer of a region becomes its only member, after everything that its log had. It keeps what it has of the keys of
+    /// `wanted`.
+    pub(crate) fn apply_force_leader(
+        &mut self,
+        peer_id: PeerId,
+        wanted: Region,
+    ) -> Result<Applied<M::Answer>> {
+        let region_id = wanted.id;
+        let known = self.regions.get_mut(&region_id).filter(|known| known.peer_id == peer_id);
+        let Some(known) = known else {
+            let error = raft::Error::State("a region goes on alone that is not here");
+            return Err(Error::Raft { region: region_id, error });
+        };
+        let RegionEpoch { conf_ver, version } = known.region.epoch;
+        let epoch = RegionEpoch {
+            conf_ver: wanted.epoch.conf_ver.max(conf_ver + 1),
+            version: wanted.epoch.version.max(version),
+        };
+        // A split in the log may have made it smaller than the operator knew.
+        let kept = wanted.range.intersect(&known.region.range);
+        let range = if kept.is_empty() { known.region.range.clone() } else { kept };
+        let region = Arc::new(Region { range, epoch, ..wanted });
+        known.change(conf_of(&region), region.clone());
+        let applied = known.applied;
+        self.put_region(&region);
+        Ok(Applied::of_effect(region.id, peer_id, applied, Effect::Alone { region }))
+    }
+
+    /// A region begins without data.
+    pub(crate) fn apply_create_empty(
+        &mut self,
+        peer_id: PeerId,
+        region: Region,
+    ) -> Result<Applied<M::Answer>> {
+        self.clear(&region.range)?;
+        let (region, applied) = (Arc::new(region), ApplyState::FIRST);
+        self.put_region(&region);
+        state::put_apply_state(&mut self.batch, region.id, applied);
+        let known = AppliedRegion::new(region.clone(), peer_id, applied, TimeStamp::ZERO);
+        self.regions.insert(region.id, Box::new(known));
+        Ok(Applied::of_effect(region.id, peer_id, applied, Effect::Alone { region }))
     }
 }
 
 /// Whether `peer` is the only member.
-fn is_alone(region: &Region, peer: PeerId) -> bool {
+fn is_sole_voter(region: &Region, peer: PeerId) -> bool {
     matches!(region.peers[..], [only] if only.id == peer && only.role == PeerRole::Voter)
 }
 
-/// What is not applied of a region's log, in pieces, without what would remove `own`: nobody else is left.
-fn rest_of(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Result<Vec<Vec<Entry>>> {
+/// What is not applied of a region's log, in chunks, without what would remove `own`: nobody else is left.
+fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Result<Vec<Vec<Entry>>> {
     let last = log.bounds(region.0).map_or(applied, |bounds| bounds.last_index);
-    let (mut pieces, mut done) = (Vec::new(), applied);
+    let (mut chunks, mut done) = (Vec::new(), applied);
     while done < last {
-        let mut piece = Vec::new();
-        for entry in log.entries(region.0, done + 1, last + 1, PIECE)? {
+        let mut chunk = Vec::new();
+        for entry in log.entries(region.0, done + 1, last + 1, CHUNK_BYTES)? {
             let entry =
                 from_log(entry).map_err(|error| Error::Raft { region, error: error.into() })?;
             done = entry.index;
-            piece.push(match removes(&entry, own) {
-                true => Entry { kind: EntryKind::Normal, data: Bytes::new(), ..entry },
-                false => entry,
+            chunk.push(if removes(&entry, own) {
+                Entry { kind: EntryKind::Normal, data: Bytes::new(), ..entry }
+            } else {
+                entry
             });
         }
-        pieces.push(piece);
+        chunks.push(chunk);
     }
-    Ok(pieces)
+    Ok(chunks)
 }
 
 /// Whether an entry is a change of the members after which `own` is none.

@@ -7,8 +7,6 @@
 //! The effect of an entry depends on the entry and the state before it alone. It is refused if the region has changed
 //! since it was proposed; a failing engine stops the store. There is no third way.
 
-mod admin;
-mod alone;
 mod changes;
 mod region;
 
@@ -22,14 +20,15 @@ use types::{
 };
 
 use crate::{
-    command::Payload,
+    admin::compact_log,
+    command::{AdminCommand, Payload},
     error::{Error, Result},
     snapshot::SnapshotSource,
     state::{self, ApplyState, PeerState, RegionState},
 };
 
 pub use changes::Changes;
-use region::AppliedRegion;
+pub(crate) use region::AppliedRegion;
 
 /// What commands mean. `storage` implements it for raw and transactional commands.
 pub trait Machine: Send {
@@ -91,14 +90,14 @@ pub enum Task {
         ranges: Vec<KeyRange>,
     },
     /// A peer becomes the only member of its region.
-    BeAlone {
+    ForceLeader {
         /// The peer.
         peer_id: PeerId,
         /// The region as it is to be.
         region: Region,
     },
     /// A region begins without data.
-    BeginEmpty {
+    CreateEmpty {
         /// Its only peer.
         peer_id: PeerId,
         /// The region.
@@ -126,6 +125,19 @@ pub struct Applied<A> {
     pub effects: Vec<Effect>,
     /// How much was written.
     pub written: Written,
+}
+
+impl<A> Applied<A> {
+    /// The result of a task that applies no entries.
+    pub(crate) fn of_effect(
+        region_id: RegionId,
+        peer_id: PeerId,
+        state: ApplyState,
+        effect: Effect,
+    ) -> Self {
+        let (answers, written) = (Vec::new(), Written::default());
+        Applied { region_id, peer_id, state, answers, effects: vec![effect], written }
+    }
 }
 
 /// How much commands have put: by so much the region has grown at most.
@@ -204,11 +216,11 @@ pub enum Effect {
 
 /// Applies tasks.
 pub struct Applier<M> {
-    engine: Arc<dyn Engine>,
+    pub(crate) engine: Arc<dyn Engine>,
     machine: M,
     /// Boxed: a region is taken out and put back for each piece of work.
-    regions: BTreeMap<RegionId, Box<AppliedRegion>>,
-    batch: WriteBatch,
+    pub(crate) regions: BTreeMap<RegionId, Box<AppliedRegion>>,
+    pub(crate) batch: WriteBatch,
 }
 
 impl<M> fmt::Debug for Applier<M> {
@@ -248,9 +260,11 @@ impl<M: Machine> Applier<M> {
                 Task::Destroy { region, ranges } => {
                     results.push(self.destroy(region, &ranges)?);
                 }
-                Task::BeAlone { peer_id, region } => results.push(self.be_alone(peer_id, region)?),
-                Task::BeginEmpty { peer_id, region } => {
-                    results.push(self.begin_empty(peer_id, region)?);
+                Task::ForceLeader { peer_id, region } => {
+                    results.push(self.apply_force_leader(peer_id, region)?)
+                }
+                Task::CreateEmpty { peer_id, region } => {
+                    results.push(self.apply_create_empty(peer_id, region)?);
                 }
                 Task::Sweep { ranges } => self.sweep(&ranges)?,
             }
@@ -304,7 +318,7 @@ impl<M: Machine> Applier<M> {
                 EntryKind::ConfChange => {
                     let change = ConfChange::decode(&entry.data)
                         .map_err(|error| Error::damaged(region_id, error))?;
-                    Some(self.change_members(known, change, &mut effects)?)
+                    Some(self.apply_conf_change(known, change, &mut effects)?)
                 }
             };
             known.applied = ApplyState { index, term };
@@ -347,9 +361,12 @@ impl<M: Machine> Applier<M> {
                 *written += changes.finish()?;
                 Ok(Some(Outcome::Written(answer)))
             }
-            Payload::Admin { epoch, command } => {
-                self.apply_admin(known, epoch, command, effects).map(Some)
-            }
+            Payload::Admin { epoch, command } => Ok(Some(match command {
+                AdminCommand::Split { children } => {
+                    self.apply_split(known, epoch, &children, effects)?
+                }
+                AdminCommand::CompactLog { index } => compact_log::apply(known, index, effects),
+            })),
         }
     }
 
@@ -396,19 +413,16 @@ impl<M: Machine> Applier<M> {
         self.flush()?;
         let known = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
         self.regions.insert(region_id, Box::new(known));
-        Ok(Applied {
-            region_id,
-            peer_id,
-            state: applied,
-            answers: Vec::new(),
-            effects: vec![Effect::Installed { region }],
-            written: Written::default(),
-        })
+        Ok(Applied::of_effect(region_id, peer_id, applied, Effect::Installed { region }))
+    }
+
+    pub(crate) fn put_region(&mut self, region: &Region) {
+        let state = RegionState { state: PeerState::Normal, region: region.clone() };
+        state::put_region_state(&mut self.batch, &state);
     }
 
     fn put_installed(&mut self, region: &Region, applied: ApplyState, safe_point: TimeStamp) {
-        let state = RegionState { state: PeerState::Normal, region: region.clone() };
-        state::put_region_state(&mut self.batch, &state);
+        self.put_region(region);
         state::put_apply_state(&mut self.batch, region.id, applied);
         match safe_point {
             TimeStamp::ZERO => state::delete_safe_point(&mut self.batch, region.id),
@@ -438,14 +452,7 @@ impl<M: Machine> Applier<M> {
         // From here on a start finds nothing to remove.
         state::delete_apply_state(&mut self.batch, region_id);
         state::delete_safe_point(&mut self.batch, region_id);
-        Ok(Applied {
-            region_id,
-            peer_id,
-            state: ApplyState::default(),
-            answers: Vec::new(),
-            effects: vec![Effect::Destroyed],
-            written: Written::default(),
-        })
+        Ok(Applied::of_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))
     }
 
     fn sweep(&mut self, ranges: &[KeyRange]) -> Result<()> {
@@ -462,7 +469,7 @@ impl<M: Machine> Applier<M> {
         Ok(())
     }
 
-    fn clear(&mut self, range: &KeyRange) -> Result<()> {
+    pub(crate) fn clear(&mut self, range: &KeyRange) -> Result<()> {
         self.flush()?;
         for cf in Cf::ALL {
             self.engine.delete_range(Family::from(cf), range)?;

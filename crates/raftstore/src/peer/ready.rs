@@ -1,32 +1,48 @@
-//! What the core says, done: persist, send, apply, in that order.
+//! Handles Raft's Readies (persist, send, apply) and the applier's results.
 
 use raft::{Message, MessageBody, Ready, SnapshotStatus};
 use raft_log::{LogBatch, Ticket};
 use types::{
-    KeyRange, Peer as Member, PeerId, RegionError, TimeStamp,
-    codec::DecodeError,
-    marks::{mutant, sometimes},
+    KeyRange, Peer as Member, PeerId, Region, RegionError, TimeStamp, codec::DecodeError,
+    marks::sometimes,
 };
 
-use super::{Flight, Peer, Read};
+use super::Peer;
 use crate::{
-    apply::{Answered, Applied, Effect, Outcome, Task},
+    apply::{Answered, Applied, Outcome, Task},
     error::{Error, Result},
+    events::Output,
     log_storage::to_log,
     message::{self, StoreMessage},
+    request::{Response, Token},
     snapshot::Descriptor,
-    state::ApplyState,
-    store::{Output, Response, Token},
 };
+
+/// A Ready that is not durable yet.
+#[derive(Debug)]
+pub(super) struct UnpersistedReady {
+    number: u64,
+    ticket: Ticket,
+    messages: Vec<Message>,
+    /// To be installed when it is durable that the log begins after it.
+    snapshot: Option<Box<Descriptor>>,
+}
 
 /// A Ready whose log writes are in a batch that is not appended yet.
 #[derive(Debug)]
 pub(crate) struct Persisting {
-    flight: Flight,
+    ready: UnpersistedReady,
     /// Members to whom a snapshot can't be sent now.
     unsent: Vec<u64>,
     /// Whether it has to be synced; otherwise it is durable when those before it are.
     pub(crate) must_sync: bool,
+}
+
+impl Persisting {
+    /// The region of the snapshot that the Ready starts to install.
+    pub(crate) fn snapshot_region(&self) -> Option<&Region> {
+        self.ready.snapshot.as_ref().map(|snapshot| &snapshot.region)
+    }
 }
 
 impl Peer {
@@ -64,7 +80,7 @@ impl Peer {
                 }
                 batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
                 let descriptor = Box::new(descriptor);
-                self.installing = Some(descriptor.clone());
+                self.lifecycle.start_install(descriptor.clone());
                 self.installs += 1;
                 Some(descriptor)
             }
@@ -77,42 +93,32 @@ impl Peer {
         let mut unsent = Vec::new();
         for message in messages {
             let is_snapshot = matches!(message.body, MessageBody::Snapshot(_));
-            match !is_snapshot || may_send(PeerId(message.to)) {
-                true => self.send(message, out),
-                false => unsent.push(message.to),
+            if !is_snapshot || may_send(PeerId(message.to)) {
+                self.send(message, out)
+            } else {
+                unsent.push(message.to)
             }
         }
         if !committed.is_empty() {
             let (region_id, peer_id) = (region, self.id);
             out.push(Output::Apply(Task::Entries { region_id, peer_id, entries: committed }));
         }
-        for read in reads {
-            if let Some(waiting) = self.reads.remove(&read.context) {
-                self.reads_at.push((read.index, Read { term: read.term, ..waiting }));
-            }
-        }
-        for context in reads_refused {
-            if let Some(read) = self.reads.remove(&context) {
-                out.push(Output::Reply { token: read.token, result: Err(self.not_leader()) });
-            }
-        }
-        if !self.leads() {
-            for read in std::mem::take(&mut self.early) {
-                out.push(Output::Reply { token: read.token, result: Err(self.not_leader()) });
-            }
-        }
-        self.serve_reads(out);
-        let flight =
-            Flight { number, ticket: Ticket(0), messages: messages_after_persist, snapshot };
-        Ok(Some(Persisting { flight, unsent, must_sync }))
+        self.on_read_states(reads, reads_refused, out);
+        let ready = UnpersistedReady {
+            number,
+            ticket: Ticket(0),
+            messages: messages_after_persist,
+            snapshot,
+        };
+        Ok(Some(Persisting { ready, unsent, must_sync }))
     }
 
     /// The batch of a Ready is appended, as `ticket`.
     pub(crate) fn appended(&mut self, persisting: Persisting, ticket: Ticket) {
-        let Persisting { mut flight, unsent, must_sync } = persisting;
-        let before = self.flights.back().map_or(Ticket(0), |flight| flight.ticket);
-        flight.ticket = if must_sync { ticket } else { before };
-        self.flights.push_back(flight);
+        let Persisting { mut ready, unsent, must_sync } = persisting;
+        let before = self.unpersisted.back().map_or(Ticket(0), |ready| ready.ticket);
+        ready.ticket = if must_sync { ticket } else { before };
+        self.unpersisted.push_back(ready);
         for to in unsent {
             self.node.report_snapshot(to, SnapshotStatus::Failed);
         }
@@ -121,14 +127,14 @@ impl Peer {
     /// Everything up to `ticket` is durable: performs what has waited for that. Returns whether anything had.
     pub(crate) fn synced<A>(&mut self, ticket: Ticket, out: &mut Vec<Output<A>>) -> bool {
         let mut any = false;
-        while let Some(flight) = self.flights.pop_front_if(|flight| flight.ticket <= ticket) {
+        while let Some(ready) = self.unpersisted.pop_front_if(|ready| ready.ticket <= ticket) {
             any = true;
-            self.node.persisted(flight.number);
-            for message in flight.messages {
+            self.node.persisted(ready.number);
+            for message in ready.messages {
                 self.send(message, out);
             }
-            if let Some(descriptor) = flight.snapshot
-                && self.installing.as_ref() == Some(&descriptor)
+            if let Some(descriptor) = ready.snapshot
+                && self.lifecycle.installing() == Some(&descriptor)
             {
                 out.push(Output::Install { peer_id: self.id, descriptor: *descriptor });
             }
@@ -137,8 +143,8 @@ impl Peer {
     }
 
     /// Whether Readies wait for the disk.
-    pub(crate) fn is_flying(&self) -> bool {
-        !self.flights.is_empty()
+    pub(crate) fn has_unpersisted_ready(&self) -> bool {
+        !self.unpersisted.is_empty()
     }
 
     /// Answers what was waiting for these entries, and tells the core how far the applier is. The effects are the
@@ -155,18 +161,17 @@ impl Peer {
         // What is left up to here has another entry in its place, or a snapshot hides what is. The former means that it
         // never happened.
         while let Some((index, term, token)) = self.pop_proposal(state.index) {
-            let error = match self.node.log_term(index).is_some_and(|found| found != term) {
-                true => self.not_leader(),
-                false => {
-                    sometimes!("store: a write's outcome is not known because of a snapshot");
-                    let reason = "a snapshot has taken the place of the entry".into();
-                    RegionError::Undetermined { reason }
-                }
+            let error = if self.node.log_term(index).is_some_and(|found| found != term) {
+                self.not_leader()
+            } else {
+                sometimes!("store: a write's outcome is not known because of a snapshot");
+                let reason = "a snapshot has taken the place of the entry".into();
+                RegionError::Undetermined { reason }
             };
             out.push(Output::Reply { token, result: Err(error) });
         }
         self.node.applied(state.index);
-        self.read_early(out);
+        self.retry_deferred_reads(out);
         self.serve_reads(out);
     }
 
@@ -194,84 +199,31 @@ impl Peer {
         }
     }
 
-    /// Lets the reads go whose index is applied. Each takes its engine snapshot first and is checked against the region
-    /// in that snapshot: the applier may be further than this peer knows.
-    pub(crate) fn serve_reads<A>(&mut self, out: &mut Vec<Output<A>>) {
-        if self.installing.is_some() {
-            return;
-        }
-        let applied = self.applied.index;
-        let waiting = std::mem::take(&mut self.reads_at);
-        for (index, read) in waiting {
-            if applied < index && !mutant!("read_before_applied") {
-                self.reads_at.push((index, read));
-                continue;
-            }
-            out.push(Output::Read {
-                token: read.token,
-                region_id: self.region_id(),
-                version: read.version,
-                term: read.term,
-            });
-        }
-    }
-
     fn send<A>(&self, message: Message, out: &mut Vec<Output<A>>) {
         // Who is not known is found again when it speaks.
         let Some(to) = self.find(message.to) else { return };
         let body = match message.body {
-            MessageBody::ReadIndex { .. } if self.read_ts != TimeStamp::ZERO => {
-                message::MessageBody::ReadAt { message, ts: self.read_ts }
+            MessageBody::ReadIndex { .. } if self.reads.max_ts() != TimeStamp::ZERO => {
+                message::MessageBody::ReadAt { message, ts: self.reads.max_ts() }
             }
             _ => {
-                let may_begin = may_begin_peer(&message.body);
-                let range = if may_begin { self.region.range.clone() } else { KeyRange::all() };
+                let may_create = may_create_peer(&message.body);
+                let range = if may_create { self.region.range.clone() } else { KeyRange::all() };
                 message::MessageBody::Raft { message, range }
             }
         };
-        out.push(self.say(to, body));
+        out.push(self.message_to(to, body));
     }
 
     /// Says something to a member.
-    pub(crate) fn say<A>(&self, to: Member, body: message::MessageBody) -> Output<A> {
+    pub(crate) fn message_to<A>(&self, to: Member, body: message::MessageBody) -> Output<A> {
         let (region_id, from, epoch) = (self.region_id(), self.member(), self.region.epoch);
         Output::Send(Box::new(StoreMessage { region_id, from, to, epoch, body }))
-    }
-
-    /// Performs an effect on the peer itself, which is applied up to `applied`. Returns where a snapshot stood that is of no
-    /// use any more.
-    pub(crate) fn take_effect(&mut self, effect: &Effect, applied: u64) -> Option<ApplyState> {
-        // Nobody should be long without knowing it: the regions of a split vote for themselves.
-        self.node.tell_commit();
-        let dropped = match effect {
-            Effect::CompactLog { .. } => None,
-            _ => self.node.storage().drop_snapshot(),
-        };
-        match effect {
-            Effect::Members { change, region } => {
-                // The core may have taken a snapshot meanwhile, and with it the members as of later.
-                if self.node.first_index() <= applied {
-                    drop(self.node.apply_conf_change(change));
-                } else {
-                    sometimes!("store: a change of the members comes after a snapshot");
-                }
-                self.region = region.clone();
-                self.addresses.retain(|id, _| region.peers.iter().all(|peer| peer.id != *id));
-                self.is_removed = region.peers.iter().all(|peer| peer.id != self.id);
-            }
-            Effect::Split { regions } => self.region = regions[0].clone(),
-            Effect::Installed { region } => {
-                self.region = region.clone();
-                self.installing = None;
-            }
-            Effect::CompactLog { .. } | Effect::Destroyed | Effect::Alone { .. } => {}
-        }
-        dropped
     }
 }
 
 /// Whether a Raft message may be the first that a peer hears. A leader sends no entries before it has an answer.
-pub(crate) fn may_begin_peer(body: &MessageBody) -> bool {
+pub(crate) fn may_create_peer(body: &MessageBody) -> bool {
     match body {
         MessageBody::Append { entries, .. } => entries.is_empty(),
         MessageBody::Vote { .. } | MessageBody::PreVote { .. } => true,

@@ -16,7 +16,7 @@ use types::{
 };
 
 use super::Peer;
-use crate::store::Output;
+use crate::events::Output;
 
 /// What others may know of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,9 +59,17 @@ pub enum Lease {
     Alone,
 }
 
-/// What was said last.
+/// The view that a peer published last.
+#[derive(Debug, Default)]
+pub(super) struct Published {
+    summary: Summary,
+    /// The tick at which `leads_in` last changed.
+    led_since: u64,
+}
+
+/// The parts of a view whose change must be published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Said {
+struct Summary {
     epoch: RegionEpoch,
     leader: Option<Member>,
     term: u64,
@@ -70,9 +78,9 @@ pub(crate) struct Said {
     lease: Lease,
 }
 
-impl Said {
+impl Summary {
     /// The term in which it was said to lead.
-    pub(crate) fn leads_in(&self) -> Option<u64> {
+    fn leads_in(&self) -> Option<u64> {
         self.leads.then_some(self.term)
     }
 }
@@ -80,51 +88,58 @@ impl Said {
 impl Peer {
     /// Says what has changed of the view, if anything has. `ticks` are those of the store.
     pub(crate) fn publish<A>(&mut self, ticks: u64, out: &mut Vec<Output<A>>) {
-        if !self.is_initialised() {
+        if !self.lifecycle.is_initialized() {
             return;
         }
         let lease = self.lease(ticks);
-        let said = Said {
+        let summary = Summary {
             epoch: self.region.epoch,
             leader: self.find(self.node.role().leader),
             term: self.node.term(),
             leads: self.is_up_to_date(),
-            installs: self.installing.is_none().then_some(self.installs),
+            installs: self.lifecycle.installing().is_none().then_some(self.installs),
             lease,
         };
-        if said == self.said {
+        if summary == self.published.summary {
             return;
         }
-        if said.leads_in() != self.said.leads_in() {
-            self.led_since = ticks;
+        if summary.leads_in() != self.published.summary.leads_in() {
+            self.published.led_since = ticks;
         }
         // A lease that begins, is renewed or ends says nothing new of anything else.
-        if said == (Said { lease, ..self.said }) {
+        if summary == (Summary { lease, ..self.published.summary }) {
             out.push(Output::Lease { region_id: self.region_id(), lease });
         } else {
             let view = PeerView {
                 region: self.region.clone(),
                 peer_id: self.id,
-                leader: said.leader,
+                leader: summary.leader,
                 lease,
-                leads_in: said.leads_in(),
-                installs: said.installs,
+                leads_in: summary.leads_in(),
+                installs: summary.installs,
                 resolved_ts: self.resolved.ts(),
             };
             out.push(Output::View(Box::new(view)));
         }
-        self.said = said;
+        self.published.summary = summary;
+    }
+
+    /// Whether the peer has led since before the tick `since`, with all entries of earlier terms applied.
+    pub(crate) fn has_led_since(&self, since: u64) -> bool {
+        self.check_leads().is_ok()
+            && self.published.summary.leads_in() == Some(self.node.term())
+            && self.published.led_since < since
     }
 
     /// Whether it leads and has applied an entry of its term.
     fn is_up_to_date(&self) -> bool {
-        let leads = self.leads() && !self.is_removed && self.installing.is_none();
+        let leads = self.leads() && self.lifecycle.is_active();
         leads && self.applied.term == self.node.term()
     }
 
     fn lease(&self, ticks: u64) -> Lease {
-        let is_behind =
-            self.applied.term != self.node.term() || self.applied.index < self.splitting;
+        let is_behind = self.applied.term != self.node.term()
+            || self.applied.index < self.proposed_admin.split_index;
         // A follower may have shown what is not applied here.
         let shows_less = self.node.serves_followers()
             && self.applied.index < self.node.committed()
@@ -132,7 +147,7 @@ impl Peer {
         if shows_less {
             sometimes!("store: there is no lease because followers may have shown more");
         }
-        if is_behind || shows_less || self.is_removed || self.installing.is_some() {
+        if is_behind || shows_less || !self.lifecycle.is_active() {
             return Lease::None;
         }
         match self.node.lease() {

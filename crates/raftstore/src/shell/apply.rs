@@ -38,11 +38,11 @@ impl Work {
             Work::Task(Task::Entries { entries, .. }) => {
                 Some((entries.len(), entries.iter().map(|entry| entry.data.len()).sum()))
             }
-            Work::Task(Task::Register { .. } | Task::BeAlone { .. }) => Some((0, 0)),
+            Work::Task(Task::Register { .. } | Task::ForceLeader { .. }) => Some((0, 0)),
             Work::Task(
                 Task::Install { .. }
                 | Task::Destroy { .. }
-                | Task::BeginEmpty { .. }
+                | Task::CreateEmpty { .. }
                 | Task::Sweep { .. },
             )
             | Work::Install { .. } => None,

@@ -211,9 +211,7 @@ impl<A, W> Inbox<A, W> {
 /// Bytes that a request brings for the log.
 pub(super) fn cost(kind: &RequestKind) -> usize {
     match kind {
-        RequestKind::Write { command, .. }
-        | RequestKind::WriteIn { command, .. }
-        | RequestKind::Free { command, .. } => command.len(),
+        RequestKind::Write { command, .. } => command.len(),
         _ => 0,
     }
 }
@@ -242,7 +240,13 @@ mod tests {
         let inbox = Inbox::<(), ()>::new(room);
         let put = |bytes: usize| {
             let (first, last) = Default::default();
-            let kind = RequestKind::Write { first, last, command: vec![0; bytes].into() };
+            let kind = RequestKind::Write {
+                first,
+                last,
+                command: vec![0; bytes].into(),
+                term: None,
+                is_urgent: false,
+            };
             let (region_id, epoch) = (RegionId(1), RegionEpoch::FIRST);
             inbox.request(Wanted { region_id, epoch, kind, waiter: None }).is_ok()
         };

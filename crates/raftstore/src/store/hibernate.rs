@@ -1,29 +1,25 @@
-//! Regions that sleep: with nothing to do for a while, a region costs no tick and no message.
+//! Hibernation: an idle region costs no ticks and no messages.
 //!
-//! The leader decides. After [`StoreConfig::sleep_ticks`](crate::StoreConfig) without traffic, and sooner where many regions
-//! are awake, when all members have everything, it says so ([`MessageBody::Sleep`]) and sleeps. A follower learns by that who
-//! leads and what is committed, applies it and sleeps as well; one that can't wakes the leader again
-//! ([`MessageBody::Wake`]). Whatever is wanted of a peer, or said to it, wakes it.
+//! The leader decides. After [`StoreConfig::sleep_ticks`](crate::StoreConfig) without traffic, or sooner if many regions
+//! are awake, a leader whose members are caught up sends [`MessageBody::Sleep`] and hibernates. The message tells a
+//! follower the leader and the commit index. The follower applies its log and hibernates too, or else sends
+//! [`MessageBody::Wake`]. Any request or message wakes a peer.
 //!
-//! Nobody hears of a leader that sleeps, so that the stores answer for each other: two with a sleeping region in common
-//! ping each other, and when one is silent, the regions that it led wake in the others and elect. A follower also wakes
-//! now and then by itself, if that store has not said since that it leads: its leader may be gone though its store is not.
+//! A hibernated leader sends no heartbeats, so stores that share a hibernated region ping each other. When a store stops
+//! pinging, the followers of its regions wake and hold elections. A follower also wakes periodically unless the leader's
+//! store has confirmed its term, because the leader may be gone while its store is up.
 //!
-//! Safety does not depend on any of this. A peer that sleeps is one that gets no ticks: it gives up its lease first, keeps
-//! its promise not to vote for longer than it must, and asks a quorum before its first read.
+//! Safety does not depend on hibernation. A hibernated peer merely gets no ticks. It gives up its lease first, refuses
+//! votes for longer than necessary, and contacts a quorum before its first read.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Bound::{Excluded, Unbounded},
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use raft::{Message, MessageBody as RaftBody, ProgressKind, RoleKind};
 use types::{Bytes, Peer as Member, RegionId, StoreId};
 
-use super::Store;
+use super::{Context, RegionMap};
 use crate::{
     config::StoreConfig,
-    error::Result,
     message::{Asleep, MessageBody, StoreMessage},
     peer::Peer,
 };
@@ -33,14 +29,14 @@ use crate::{
 const AWAKE_CHEAP: u64 = 128;
 
 /// Ticks after which a follower says that it can't sleep.
-const DROWSY_TICKS: u32 = 4;
+const PENDING_TICKS_MAX: u32 = 4;
 
 /// Ticks between two looks whether a region has slept all the time, and can do without the memory that it works with.
 const SHRINK_TICKS: u64 = 50;
 
 /// How many regions sleep, and what is known of the stores that answer for them. Which ones they are is noted in the peers.
 #[derive(Debug, Default)]
-pub(super) struct Sleepers {
+pub(crate) struct Hibernator {
     /// By the store of their leader.
     by_leader: BTreeMap<StoreId, usize>,
     /// By the other stores that have them.
@@ -48,12 +44,17 @@ pub(super) struct Sleepers {
     /// The tick at which each store was last heard of.
     heard: BTreeMap<StoreId, u64>,
     /// The last region of which it was looked whether its follower sleeps for too long, by its first key.
-    looked_up_to: Option<Bytes>,
+    scan_cursor: Option<Bytes>,
     /// Regions that wake now and then, and keep the memory of one at work: each with the tick at which it is looked at next.
-    roomy: VecDeque<(u64, RegionId)>,
+    shrink_checks: VecDeque<(u64, RegionId)>,
 }
 
-impl Sleepers {
+impl Hibernator {
+    /// The number of hibernated regions.
+    pub(super) fn count(&self) -> usize {
+        self.by_leader.values().sum()
+    }
+
     /// A store has said something.
     pub(super) fn hear(&mut self, store: StoreId, now: u64) {
         self.heard.insert(store, now);
@@ -86,200 +87,181 @@ impl Sleepers {
         take_one(&mut self.by_leader, leader);
         others.for_each(|store| take_one(&mut self.partners, store));
     }
-}
 
-fn take_one(counts: &mut BTreeMap<StoreId, usize>, store: StoreId) {
-    match counts.get_mut(&store) {
-        Some(1) => drop(counts.remove(&store)),
-        Some(count) => *count -= 1,
-        None => {}
-    }
-}
-
-impl<A> Store<A> {
     /// Something is wanted of a peer, or said to it by somebody who does not lead.
-    pub(super) fn wake(&mut self, region_id: RegionId) {
-        let Some(peer) = self.peers.get(&region_id) else { return };
+    pub(crate) fn wake<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
+        let Some(peer) = cx.peers.get(&region_id) else { return };
         // A follower needs to hear of its leader again, before it campaigns.
-        if (peer.sleeps_under.is_some() || peer.is_drowsy)
+        if !peer.hibernation.is_awake()
             && let Some(to) = peer.find(peer.node.role().leader)
             && !peer.leads()
         {
-            self.out.push(peer.say(to, MessageBody::Wake));
+            cx.out.push(peer.message_to(to, MessageBody::Wake));
         }
-        self.wake_quietly(region_id);
+        self.wake_quietly(cx, region_id);
     }
 
     /// The leader of a peer is awake, and has said something to it.
-    pub(super) fn wake_quietly(&mut self, region_id: RegionId) {
-        let Some(peer) = self.peers.get_mut(&region_id) else { return };
-        (peer.idle, peer.is_drowsy) = (0, false);
-        if let Some(leader) = peer.sleeps_under.take() {
-            self.sleepers.remove(leader, other_stores(peer, self.config.store_id));
-            peer.woke = true;
-            self.awake.note(region_id);
+    pub(super) fn wake_quietly<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
+        let Some(peer) = cx.peers.get_mut(&region_id) else { return };
+        if let Some(leader) = peer.hibernation.wake() {
+            self.remove(leader, other_stores(peer, cx.config.store_id));
+            cx.awake.note(region_id);
         }
-        self.dirty.note(region_id);
+        cx.dirty.note(region_id);
     }
 
-    fn fall_asleep(&mut self, region_id: RegionId) {
-        let peer = self.peers.get_mut(&region_id).filter(|peer| peer.sleeps_under.is_none());
+    fn hibernate<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
+        let peer = cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
         let Some(peer) = peer else { return };
         let Some(leader) = peer.find(peer.node.role().leader) else { return };
         peer.node.rest();
-        if !peer.woke {
+        if peer.hibernation.hibernate(leader.store_id, cx.ticks) {
             peer.shrink();
-            self.log.rest(region_id.0);
-        } else if !peer.is_roomy {
-            peer.is_roomy = true;
-            self.sleepers.roomy.push_back((self.ticks + SHRINK_TICKS, region_id));
+            cx.log.rest(region_id.0);
+        } else if peer.hibernation.schedule_shrink() {
+            self.shrink_checks.push_back((cx.ticks + SHRINK_TICKS, region_id));
         }
-        peer.sleeps_under = Some(leader.store_id);
-        (peer.is_drowsy, peer.led_at) = (false, self.ticks);
-        let others = other_stores(peer, self.config.store_id);
-        self.sleepers.add(leader.store_id, others, self.ticks);
+        let others = other_stores(peer, cx.config.store_id);
+        self.add(leader.store_id, others, cx.ticks);
         // Its lease is given up, which others have to know.
         if peer.leads() {
-            self.dirty.note(region_id);
+            cx.dirty.note(region_id);
         }
     }
 
     /// Has regions give back the memory that they work with, if they have slept since they were looked at last. What wakes
     /// every second would only ask for it again.
-    pub(super) fn shrink_sleepers(&mut self) {
-        let now = self.ticks;
-        while let Some((_, region_id)) = self.sleepers.roomy.pop_front_if(|(due, _)| *due <= now) {
-            // Who is not roomy lives here since another one was destroyed.
-            let peer = self.peers.get_mut(&region_id).filter(|peer| peer.is_roomy);
-            let Some(peer) = peer else { continue };
-            if std::mem::take(&mut peer.woke) || peer.sleeps_under.is_none() {
-                self.sleepers.roomy.push_back((now + SHRINK_TICKS, region_id));
-                continue;
+    fn shrink_hibernated<A>(&mut self, cx: &mut Context<A>) {
+        let now = cx.ticks;
+        while let Some((_, region_id)) = self.shrink_checks.pop_front_if(|(due, _)| *due <= now) {
+            let Some(peer) = cx.peers.get_mut(&region_id) else { continue };
+            match peer.hibernation.check_shrink() {
+                Some(true) => {
+                    peer.shrink();
+                    cx.log.rest(region_id.0);
+                }
+                Some(false) => self.shrink_checks.push_back((now + SHRINK_TICKS, region_id)),
+                // The peer that scheduled the check was destroyed.
+                None => {}
             }
-            peer.is_roomy = false;
-            peer.shrink();
-            self.log.rest(region_id.0);
         }
     }
 
     /// Lets these regions sleep, which are led here and have nothing to do.
-    pub(super) fn let_sleep(&mut self, idle: Vec<RegionId>) {
+    pub(super) fn hibernate_leaders<A>(&mut self, cx: &mut Context<A>, idle: Vec<RegionId>) {
         let mut told = BTreeMap::<StoreId, Vec<Asleep>>::new();
         for region_id in idle {
-            let Some(peer) = self.peers.get(&region_id) else { continue };
+            let Some(peer) = cx.peers.get(&region_id) else { continue };
             let (term, index) = (peer.node.term(), peer.node.last_index());
             for to in peer.region.peers.iter().filter(|member| member.id != peer.id) {
                 let asleep = Asleep { region_id, from: peer.id, to: to.id, term, index };
                 told.entry(to.store_id).or_default().push(asleep);
             }
-            self.fall_asleep(region_id);
+            self.hibernate(cx, region_id);
         }
         for (store, regions) in told {
-            self.say_to_store(store, MessageBody::Sleep { regions });
+            cx.send_to_store(store, MessageBody::Sleep { regions });
         }
     }
 
-    /// A leader on another store says that there is nothing to do.
-    pub(super) fn on_sleep(&mut self, store_id: StoreId, asleep: Asleep) -> Result<()> {
+    /// Handles a leader's notice that it hibernates.
+    pub(super) fn on_leader_hibernated<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        store_id: StoreId,
+        asleep: Asleep,
+    ) {
         let Asleep { region_id, from, to, .. } = asleep;
-        let leader = Member { id: from, store_id, ..Member::default() };
-        let Some(peer) = self.peers.get(&region_id).filter(|peer| peer.id == to) else {
-            return Ok(());
-        };
+        let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.id == to) else { return };
         if !follows(peer, asleep) {
-            // Where many regions are awake, a leader sleeps again before it would send a heartbeat. So this has to do for one.
-            self.on_raft(as_heartbeat(peer, leader, asleep))?;
+            let leader = Member { id: from, store_id, ..Member::default() };
+            cx.out.push(peer.message_to(leader, MessageBody::Wake));
+            return;
         }
-        let Some(peer) = self.peers.get_mut(&region_id) else { return Ok(()) };
-        if !follows(peer, asleep) {
-            self.out.push(peer.say(leader, MessageBody::Wake));
-            return Ok(());
-        }
-        // A leader sleeps when all of its log is committed and everybody has it.
+        // A leader hibernates only when its whole log is committed.
         peer.node.learn_commit(asleep.index);
-        (peer.idle, peer.is_drowsy) = (0, true);
-        self.dirty.note(region_id);
-        self.nod_off(region_id);
-        Ok(())
+        peer.hibernation.prepare();
+        cx.dirty.note(region_id);
+        self.try_hibernate(cx, region_id);
     }
 
     /// A follower whose leader sleeps does as well if it can, and wakes the leader if it can't.
-    pub(super) fn nod_off(&mut self, region_id: RegionId) {
-        let Some(peer) = self.peers.get(&region_id) else { return };
-        if peer.has_nothing_to_do() {
-            self.fall_asleep(region_id);
-        } else if DROWSY_TICKS <= peer.idle {
-            self.wake(region_id);
+    pub(super) fn try_hibernate<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
+        let Some(peer) = cx.peers.get(&region_id) else { return };
+        if peer.is_quiescent() {
+            self.hibernate(cx, region_id);
+        } else if PENDING_TICKS_MAX <= peer.hibernation.idle_ticks() {
+            self.wake(cx, region_id);
         }
     }
 
     /// Pings the stores that have to hear of this one, and wakes whose leader's store is silent.
-    pub(super) fn watch_sleepers(&mut self) {
-        let now = self.ticks;
-        if now.is_multiple_of(self.config.ping_ticks.max(1)) {
-            let partners: Vec<StoreId> = self.sleepers.partners.keys().copied().collect();
+    pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
+        let now = cx.ticks;
+        if now.is_multiple_of(cx.config.ping_ticks.max(1)) {
+            let partners: Vec<StoreId> = self.partners.keys().copied().collect();
             for store in partners {
-                self.say_to_store(store, MessageBody::Ping);
+                cx.send_to_store(store, MessageBody::Ping);
             }
         }
-        let limit = self.config.silence_ticks;
-        let own = self.config.store_id;
-        let leaders = self.sleepers.by_leader.keys().filter(|store| **store != own);
-        let silent = leaders.filter(|store| limit <= self.sleepers.silence(**store, now));
+        let limit = cx.config.silence_ticks;
+        let own = cx.config.store_id;
+        let leaders = self.by_leader.keys().filter(|store| **store != own);
+        let silent = leaders.filter(|store| limit <= self.silence(**store, now));
         let silent: Vec<StoreId> = silent.copied().collect();
         if !silent.is_empty() {
             let mut woken = Vec::new();
-            for (region_id, peer) in &mut self.peers {
-                if peer.sleeps_under.is_some_and(|leader| silent.contains(&leader)) {
+            for (region_id, peer) in &mut cx.peers {
+                if peer.hibernation.leader_store().is_some_and(|leader| silent.contains(&leader)) {
                     // The silence of the leader's store is one of the leader.
                     peer.node.hear_silence(u32::try_from(limit).unwrap_or(u32::MAX));
                     woken.push(*region_id);
                 }
             }
             woken.sort_unstable();
-            woken.into_iter().for_each(|region_id| self.wake(region_id));
+            woken.into_iter().for_each(|region_id| self.wake(cx, region_id));
         }
-        self.wake_some();
+        self.wake_unconfirmed(cx, regions);
+        self.shrink_hibernated(cx);
     }
 
     /// Wakes the followers that have not heard for long that their leaders lead (`resolved.rs`). Each is looked at once in a
     /// period.
-    fn wake_some(&mut self) {
-        let (period, own) = (self.config.doze_ticks.max(1), self.config.store_id);
-        let share = self.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
-        let last = self.sleepers.looked_up_to.take();
-        let after = last.as_deref().map_or(Unbounded, Excluded);
+    fn wake_unconfirmed<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
+        let (period, own) = (cx.config.doze_ticks.max(1), cx.config.store_id);
+        let share = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
+        let after = self.scan_cursor.take();
         let (mut last, mut due) = (None, Vec::new());
-        for (start, region_id) in self.ranges.range::<[u8], _>((after, Unbounded)).take(share) {
+        for (start, region_id) in regions.after(after.as_deref()).take(share) {
             last = Some(start.clone());
-            let Some(peer) = self.peers.get(region_id) else { continue };
-            let follows = peer.sleeps_under.is_some_and(|leader| leader != own);
-            if follows && peer.led_at + period <= self.ticks {
-                due.push(*region_id);
+            let Some(peer) = cx.peers.get(&region_id) else { continue };
+            let follows = peer.hibernation.leader_store().is_some_and(|leader| leader != own);
+            if follows && peer.hibernation.confirmed_at() + period <= cx.ticks {
+                due.push(region_id);
             }
         }
-        self.sleepers.looked_up_to = last;
-        due.into_iter().for_each(|region_id| self.wake(region_id));
-    }
-
-    /// How many regions sleep here.
-    pub fn sleeping(&self) -> usize {
-        self.sleepers.by_leader.values().sum()
+        self.scan_cursor = last;
+        due.into_iter().for_each(|region_id| self.wake(cx, region_id));
     }
 }
 
 /// Ticks without traffic after which a region sleeps, with so many awake; 0: never.
-pub(super) fn patience(config: &StoreConfig, awake: usize) -> u32 {
+pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
     let (most, awake) = (u64::from(config.sleep_ticks), (awake as u64).max(AWAKE_CHEAP));
-    let patience = most * AWAKE_CHEAP.pow(2) / awake.pow(2);
+    let timeout = most * AWAKE_CHEAP.pow(2) / awake.pow(2);
     // Whoever waits for the next heartbeat answers it as well.
-    let is_worth_it = u64::from(config.core.heartbeat_ticks) < patience;
-    u32::try_from(if is_worth_it { patience } else { most.min(1) }).unwrap_or(u32::MAX)
+    let is_worth_it = u64::from(config.core.heartbeat_ticks) < timeout;
+    u32::try_from(if is_worth_it { timeout } else { most.min(1) }).unwrap_or(u32::MAX)
 }
 
 /// Whether a leader has had nothing to do for long enough, and its members have everything.
-pub(super) fn is_idle(config: &StoreConfig, patience: u32, peer: &Peer) -> bool {
-    if patience == 0 || peer.idle < patience || !peer.leads() || !peer.has_nothing_to_do() {
+pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
+    if timeout == 0
+        || peer.hibernation.idle_ticks() < timeout
+        || !peer.leads()
+        || !peer.is_quiescent()
+    {
         return false;
     }
     let last = peer.node.last_index();
@@ -299,22 +281,36 @@ fn follows(peer: &Peer, asleep: Asleep) -> bool {
         && (peer.node.term(), peer.node.last_index()) == (asleep.term, asleep.index)
 }
 
-/// What a leader that sleeps would say in a heartbeat to this peer.
-fn as_heartbeat(peer: &Peer, leader: Member, asleep: Asleep) -> StoreMessage {
+/// The heartbeat that a hibernation notice implies, if the follower is not in step with its leader. A busy store's leader
+/// may hibernate again before it sends a real one.
+pub(super) fn missed_heartbeat<A>(
+    cx: &Context<A>,
+    store_id: StoreId,
+    asleep: Asleep,
+) -> Option<StoreMessage> {
     let Asleep { region_id, from, to, term, index } = asleep;
+    let peer = cx.peers.get(&region_id).filter(|peer| peer.id == to && !follows(peer, asleep))?;
     let body = RaftBody::Heartbeat { commit: index, round: 0 };
     let message = Message { from: from.0, to: to.0, term, body };
-    StoreMessage {
+    Some(StoreMessage {
         body: MessageBody::Raft { message, range: peer.region.range.clone() },
-        from: leader,
+        from: Member { id: from, store_id, ..Member::default() },
         to: Member { id: to, ..Member::default() },
         epoch: peer.region.epoch,
         region_id,
-    }
+    })
 }
 
 /// The stores of the other members.
 fn other_stores(peer: &Peer, own: StoreId) -> impl Iterator<Item = StoreId> {
     let stores = peer.region.peers.iter().map(|member| member.store_id);
     stores.filter(move |store| *store != own)
+}
+
+fn take_one(counts: &mut BTreeMap<StoreId, usize>, store: StoreId) {
+    match counts.get_mut(&store) {
+        Some(1) => drop(counts.remove(&store)),
+        Some(count) => *count -= 1,
+        None => {}
+    }
 }

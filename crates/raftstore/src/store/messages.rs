@@ -1,11 +1,11 @@
-//! Messages of other stores: which peer they are for, and who begins or ends because of them.
+//! Routes messages from other stores, and creates or destroys peers as they require.
 //!
-//! A store believes who knows the region's members better. A sender that is behind is told that it is gone, if it is;
-//! a peer that hears that it is gone, from somebody who knows later members, destroys itself. A peer that hears of a
-//! region for the first time begins without members. It takes no entries before a snapshot has told it who they are, but
-//! it votes: after a split, most members of a new region may have got past it by a snapshot of the old one, and whoever
-//! has the new region needs their votes. What such a peer has promised lies in the log and stays there, so that it is
-//! kept by whoever lives there next.
+//! The side with the higher `conf_ver` is trusted. A store tells a stale sender that it was removed, and a peer destroys
+//! itself when a sender with a newer configuration says the same of it.
+//!
+//! A message for an unknown region creates an uninitialized peer. That peer takes no entries until a snapshot arrives, but
+//! it votes: most members of a new region may have skipped the split through a snapshot of the parent, and the others need
+//! their votes. Its votes stay in the log, so that the next peer of the region on this store honours them.
 
 use std::sync::Arc;
 
@@ -15,71 +15,78 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{Output, Store};
+use super::{Output, Store, hibernate};
 use crate::{
     error::{Error, Result},
     known_ids::is_another,
     message::{MessageBody, StoreMessage},
     peer::{
         Peer,
-        ready::{is_from_leader, may_begin_peer},
+        ready::{is_from_leader, may_create_peer},
     },
     snapshot::Descriptor,
     state::{self, ApplyState, PeerState},
 };
 
 impl<A> Store<A> {
-    pub(super) fn on_message(&mut self, message: StoreMessage) -> Result<()> {
+    pub(crate) fn on_message(&mut self, message: StoreMessage) -> Result<()> {
         let region_id = message.region_id;
-        if message.to.store_id != self.config.store_id {
+        if message.to.store_id != self.cx.config.store_id {
             return Ok(());
         }
-        self.sleepers.hear(message.from.store_id, self.ticks);
-        if self.destroying.contains_key(&region_id) {
+        self.hibernator.hear(message.from.store_id, self.cx.ticks);
+        if self.regions.destroying(region_id).is_some() {
             return Ok(());
         }
         match message.body {
             MessageBody::Raft { .. } => return self.on_raft(message),
             MessageBody::Gone { region } => {
-                self.wake(region_id);
+                self.hibernator.wake(&mut self.cx, region_id);
                 self.on_gone(message.from.id, message.to.id, &region);
             }
             MessageBody::AmIMember => {
-                self.wake(region_id);
+                self.hibernator.wake(&mut self.cx, region_id);
                 self.on_am_i_member(&message)?;
             }
             MessageBody::Ping => {}
             MessageBody::Sleep { regions } => {
                 for asleep in regions {
-                    self.on_sleep(message.from.store_id, asleep)?;
+                    let from = message.from.store_id;
+                    if let Some(heartbeat) = hibernate::missed_heartbeat(&self.cx, from, asleep) {
+                        self.on_raft(heartbeat)?;
+                    }
+                    self.hibernator.on_leader_hibernated(&mut self.cx, from, asleep);
                 }
             }
             MessageBody::Wake => {
-                self.wake(region_id);
+                self.hibernator.wake(&mut self.cx, region_id);
                 // A removed peer that slept meanwhile says nothing else before its next doze is over.
                 self.on_am_i_member(&message)?;
             }
             MessageBody::ReadAt { message: raft, ts } => {
                 let body = MessageBody::Raft { message: raft, range: KeyRange::default() };
-                return self.on_read_at(StoreMessage { body, ..message }, ts);
+                let message = StoreMessage { body, ..message };
+                if let Some(message) = self.follower_reads.hold(&self.cx, message, ts) {
+                    return self.on_message(message);
+                }
             }
             MessageBody::Resolve { ts, regions } => {
-                self.on_claims(message.from.store_id, ts, regions);
+                self.resolver.on_claims(&mut self.cx, message.from.store_id, ts, regions);
             }
             MessageBody::Agree { ts, but } => {
-                self.on_agreement(message.from.store_id, ts, but);
+                self.resolver.on_agreement(&mut self.cx, message.from.store_id, ts, but);
             }
             MessageBody::Resolved { ts, but } => {
-                self.on_resolved(message.from.store_id, ts, &but);
+                self.resolver.on_resolved(&mut self.cx, message.from.store_id, ts, &but);
             }
         }
         Ok(())
     }
 
     /// A message from one core of a region to another.
-    pub(super) fn on_raft(&mut self, message: StoreMessage) -> Result<()> {
+    fn on_raft(&mut self, message: StoreMessage) -> Result<()> {
         let region_id = message.region_id;
-        if let Some(peer) = self.peers.get(&region_id) {
+        if let Some(peer) = self.cx.peers.get(&region_id) {
             if is_of_another(peer, &message) {
                 sometimes!("store: a message is for another region with the same id");
                 return Ok(());
@@ -91,48 +98,53 @@ impl<A> Store<A> {
             }
             if peer.id < message.to.id {
                 // Who lives here was removed, and somebody new was added on this store.
-                if message.epoch.conf_ver <= peer.region.epoch.conf_ver && peer.is_initialised() {
+                if message.epoch.conf_ver <= peer.region.epoch.conf_ver
+                    && peer.lifecycle.is_initialized()
+                {
                     return Ok(());
                 }
                 self.destroy(region_id);
-                if self.destroying.contains_key(&region_id) {
+                if self.regions.destroying(region_id).is_some() {
                     return Ok(());
                 }
             }
         }
-        if !self.peers.contains_key(&region_id) && !self.begin_peer(&message)? {
+        if !self.cx.peers.contains_key(&region_id) && !self.create_peer_for_message(&message)? {
             return Ok(());
         }
-        let Some(peer) = self.peers.get(&region_id) else { return Ok(()) };
-        let knows = &peer.region;
-        let is_member = knows.peers.iter().any(|member| member.id == message.from.id);
-        if message.epoch.conf_ver < knows.epoch.conf_ver && !is_member {
-            self.tell_gone(&message);
+        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+        if let Some(gone) = gone_message(&message, &peer.region) {
+            self.cx.out.push(gone);
             return Ok(());
         }
         let MessageBody::Raft { message: raft, .. } = message.body else { return Ok(()) };
-        let Some(peer) = self.peers.get_mut(&region_id) else { return Ok(()) };
         // Also from what is refused below: a peer that has just begun knows nobody else to ask whether it is a member.
-        if !is_member {
+        if peer.region.peers.iter().all(|member| member.id != message.from.id) {
             peer.addresses.insert(message.from.id, message.from);
         }
-        peer.spoken_to_in = peer.spoken_to_in.max(message.epoch.conf_ver);
+        peer.max_seen_conf_ver = peer.max_seen_conf_ver.max(message.epoch.conf_ver);
         if let RaftBody::Snapshot(snapshot) = &raft.body
             && !self.accepts_snapshot(region_id, &snapshot.data, message.to.id.0)
         {
             return Ok(());
         }
-        let Some(peer) = self.peers.get_mut(&region_id) else { return Ok(()) };
-        let (idle, sleeps) = (peer.idle, peer.sleeps_under.is_some());
+        self.step_peer(region_id, raft)
+    }
+
+    /// Steps a peer's Raft node, and wakes the peer unless the message needs no action.
+    fn step_peer(&mut self, region_id: RegionId, raft: Message) -> Result<()> {
+        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+        let (idle, is_hibernated) =
+            (peer.hibernation.idle_ticks(), peer.hibernation.is_hibernated());
         let beats =
             matches!(raft.body, RaftBody::Heartbeat { .. } | RaftBody::HeartbeatResponse { .. });
         // The answer to a heartbeat may come when the leader sleeps already.
-        let is_late = sleeps && matches!(raft.body, RaftBody::HeartbeatResponse { .. });
+        let is_late = is_hibernated && matches!(raft.body, RaftBody::HeartbeatResponse { .. });
         let is_answer = matches!(raft.body, RaftBody::AppendResponse { .. });
         let is_led = is_from_leader(&raft.body) && peer.node.term() <= raft.term;
         // A learner that is removed goes on believing in its last leader: silence is what tells.
         if is_led {
-            peer.leaderless = 0;
+            peer.leaderless_ticks = 0;
         }
         match peer.node.step(raft) {
             Ok(()) => {}
@@ -143,55 +155,52 @@ impl<A> Store<A> {
             Err(_) => {}
         }
         if is_late {
-            self.dirty.note(region_id);
+            self.cx.dirty.note(region_id);
             return Ok(());
         }
-        if is_answer && !sleeps && !peer.node.has_ready() {
+        if is_answer && !is_hibernated && !peer.node.has_ready() {
             // Enough others have said so before.
-            peer.idle = 0;
+            peer.hibernation.set_idle_ticks(0);
             return Ok(());
         }
-        match is_led {
-            true => self.wake_quietly(region_id),
-            false => self.wake(region_id),
+        if is_led {
+            self.hibernator.wake_quietly(&mut self.cx, region_id);
+        } else {
+            self.hibernator.wake(&mut self.cx, region_id);
         }
-        if beats && let Some(peer) = self.peers.get_mut(&region_id) {
+        if beats && let Some(peer) = self.cx.peers.get_mut(&region_id) {
             // That the leader is there is nothing to do.
-            peer.idle = idle;
+            peer.hibernation.set_idle_ticks(idle);
         }
         Ok(())
     }
 
     /// Begins a peer for a region that is not here, if the message says that there should be one.
-    fn begin_peer(&mut self, message: &StoreMessage) -> Result<bool> {
+    fn create_peer_for_message(&mut self, message: &StoreMessage) -> Result<bool> {
         let region_id = message.region_id;
         let MessageBody::Raft { message: Message { body, .. }, range } = &message.body else {
             return Ok(false);
         };
-        let snapshot = self.engine.snapshot()?;
+        let snapshot = self.cx.engine.snapshot()?;
         if let Some(found) = state::region_state(&*snapshot, region_id)? {
-            let known = &found.region;
             if found.state != PeerState::Tombstone {
                 // A split has made it, and the applier has not said so yet.
-                self.keep_early(message);
+                self.keep_early_vote(message);
                 return Ok(false);
             }
             // A removed peer must not come back. Its id is never used again, and later ones are larger.
-            if found.buries(message.to.id, self.config.store_id) {
+            if found.buries(message.to.id, self.cx.config.store_id) {
                 sometimes!("store: a message to a removed peer is refused");
-                let is_member = known.peers.iter().any(|peer| peer.id == message.from.id);
-                if message.epoch.conf_ver < known.epoch.conf_ver && !is_member {
-                    self.send_gone(message, known.clone());
-                }
+                self.cx.out.extend(gone_message(message, &found.region));
                 return Ok(false);
             }
         }
-        if message.epoch != RegionEpoch::default() && self.overlaps(range, region_id) {
+        if message.epoch != RegionEpoch::default() && self.regions.overlaps(range, region_id) {
             // It will come by a split that is not applied here yet.
             if matches!(body, RaftBody::Snapshot(_)) {
                 sometimes!("store: a snapshot comes before the split that makes its region");
             }
-            self.keep_early(message);
+            self.keep_early_vote(message);
             return Ok(false);
         }
         let asks = matches!(body, RaftBody::Vote { .. } | RaftBody::PreVote { .. });
@@ -199,62 +208,28 @@ impl<A> Store<A> {
             return Ok(false);
         }
         let region = Arc::new(Region { id: region_id, ..Region::default() });
-        let rng = self.rng.fork();
-        let nothing = ApplyState::default();
-        let peer = Peer::new(&self.config, self.log.clone(), message.to.id, region, nothing, rng)?;
-        self.begin(peer);
+        self.create_peer(message.to.id, region, ApplyState::default())?;
         Ok(true)
     }
 
     /// Keeps the first vote of a region that is about to come.
-    fn keep_early(&mut self, message: &StoreMessage) {
+    fn keep_early_vote(&mut self, message: &StoreMessage) {
         let MessageBody::Raft { message: raft, .. } = &message.body else { return };
         if matches!(raft.body, RaftBody::Vote { .. } | RaftBody::PreVote { .. }) {
-            if self.config.early_messages_max <= self.early.len() {
-                self.early.pop_front();
+            if self.cx.config.early_messages_max <= self.early_votes.len() {
+                self.early_votes.pop_front();
             }
             sometimes!("store: an early message is kept");
-            self.early.push_back(message.clone());
+            self.early_votes.push_back(message.clone());
         }
     }
 
-    /// Whether a snapshot may be installed: it is for this peer, and no other region of this store has its keys, or might
-    /// have them again after a crash. One that is refused comes again.
+    /// Whether the peer `to` may install a snapshot, in which case its range is reserved. The leader resends a rejected one.
     fn accepts_snapshot(&mut self, region_id: RegionId, data: &[u8], to: u64) -> bool {
-        let Ok(descriptor) = Descriptor::decode(data) else { return false };
-        let region = &descriptor.region;
-        let is_member = region.peers.iter().any(|peer| peer.id.0 == to);
-        let installing: Vec<&Region> = self
-            .peers
-            .values()
-            .filter_map(|peer| Some(&peer.installing.as_ref()?.region))
-            .chain(&self.accepted)
-            .collect();
-        if self.config.snapshots_receiving_max <= installing.len() {
-            return false;
-        }
-        let is_in_the_way = |other: &&Region| {
-            other.id == region_id || !other.range.intersect(&region.range).is_empty()
-        };
-        let must_wait = installing.iter().any(is_in_the_way);
-        let overlaps = self.overlaps(&region.range, region_id);
-        if overlaps {
-            sometimes!("store: a snapshot is refused because its keys are another region's");
-        }
-        // A crash must not bring those back who had these keys before: their entries would be applied again.
-        let destroying = self.destroying.values().flat_map(|destroying| &destroying.ranges);
-        let mut before = destroying.chain(&self.unsettled);
-        let comes_back = before.any(|range| !range.intersect(&region.range).is_empty())
-            && !mutant!("overlap_is_not_checked");
-        let comes_back = comes_back && !mutant!("snapshot_before_its_range_is_settled");
-        if comes_back {
-            sometimes!("store: a snapshot is refused because who had its keys may come back");
-        }
-        let accepts = is_member && !must_wait && !overlaps && !comes_back;
-        if accepts {
-            self.accepted.push(descriptor.region);
-        }
-        accepts
+        let Ok(Descriptor { region, .. }) = Descriptor::decode(data) else { return false };
+        let limit = self.cx.config.snapshots_receiving_max;
+        region.peers.iter().any(|peer| peer.id.0 == to)
+            && self.regions.try_reserve_snapshot(region_id, &region.range, limit)
     }
 
     /// A peer here was removed, as somebody says who knows the members `region` has since.
@@ -262,11 +237,16 @@ impl<A> Store<A> {
     /// A voter does not believe a learner: of those who vote, nobody may know it yet (the learner heard it from a leader
     /// that removes itself), and then they need this peer's vote. It asks those who vote.
     fn on_gone(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
-        let Some(peer) = self.peers.get_mut(&region.id) else { return };
+        let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
         let is_later = peer.region.epoch.conf_ver < region.epoch.conf_ver;
         let is_member = region.peers.iter().any(|member| member.id == peer_id);
         let is_another = is_another(&peer.region, &region.range.start);
-        if peer.id != peer_id || !is_later || is_member || is_another || peer.installing.is_some() {
+        if peer.id != peer_id
+            || !is_later
+            || is_member
+            || is_another
+            || peer.lifecycle.installing().is_some()
+        {
             return;
         }
         let learner = |member: &&Member| member.role == PeerRole::Learner;
@@ -278,34 +258,34 @@ impl<A> Store<A> {
             return;
         }
         sometimes!("store: a peer learns that it is gone");
-        self.go(region);
+        self.destroy_removed(region);
     }
 
     /// The scheduler knows a region, and the peer here has heard of no leader: it goes, if its leaders went on without it.
     ///
     /// Members have an order. Who removed this peer told the scheduler after that was applied, and so durable, where it
-    /// led. A peer without data has no members to compare: it was spoken to as one when they were `spoken_to_in`, so that
+    /// led. A peer without data has no members to compare: it was spoken to as one when they were `max_seen_conf_ver`, so that
     /// later ones without it have removed it.
     pub(super) fn on_region_known(&mut self, region: &Region) {
-        let Some(peer) = self.peers.get(&region.id) else { return };
-        let known = peer.region.epoch.conf_ver.max(peer.spoken_to_in);
+        let Some(peer) = self.cx.peers.get(&region.id) else { return };
+        let known = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
         let is_member = region.peers.iter().any(|member| member.id == peer.id);
         let is_another = is_another(&peer.region, &region.range.start);
         let is_later = 0 < known && known < region.epoch.conf_ver;
-        if !is_later || is_member || is_another || peer.installing.is_some() {
+        if !is_later || is_member || is_another || peer.lifecycle.installing().is_some() {
             return;
         }
         sometimes!("store: a peer learns from the scheduler that it is gone");
-        self.go(region);
+        self.destroy_removed(region);
     }
 
     /// The peer of a region was removed: `region` is how it is since.
-    fn go(&mut self, region: &Region) {
-        let Some(peer) = self.peers.get_mut(&region.id) else { return };
+    fn destroy_removed(&mut self, region: &Region) {
+        let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
         // The tombstone remembers since when, and who the members elsewhere are since: it may be asked by one of them.
         // Of this store it remembers who goes (`destroy`). Who knew nothing of the region leaves none.
-        if peer.is_initialised() {
-            let store = self.config.store_id;
+        if peer.lifecycle.is_initialized() {
+            let store = self.cx.config.store_id;
             let elsewhere = region.peers.iter().filter(|member| member.store_id != store);
             let last = Arc::make_mut(&mut peer.region);
             last.epoch.conf_ver = region.epoch.conf_ver;
@@ -316,16 +296,13 @@ impl<A> Store<A> {
 
     /// Somebody hears of no leader. Who lives here knows, or who did: a tombstone remembers the members of its time.
     fn on_am_i_member(&mut self, message: &StoreMessage) -> Result<()> {
-        if self.peers.contains_key(&message.region_id) {
+        if self.cx.peers.contains_key(&message.region_id) {
             self.tell_gone(message);
             return Ok(());
         }
-        let snapshot = self.engine.snapshot()?;
+        let snapshot = self.cx.engine.snapshot()?;
         if let Some(found) = state::region_state(&*snapshot, message.region_id)? {
-            let is_member = found.region.peers.iter().any(|peer| peer.id == message.from.id);
-            if message.epoch.conf_ver < found.region.epoch.conf_ver && !is_member {
-                self.send_gone(message, found.region);
-            }
+            self.cx.out.extend(gone_message(message, &found.region));
         }
         Ok(())
     }
@@ -335,33 +312,19 @@ impl<A> Store<A> {
         if mutant!("nobody_asks_whether_it_is_a_member") {
             return;
         }
-        let Some(peer) = self.peers.get(&region_id) else { return };
+        let Some(peer) = self.cx.peers.get(&region_id) else { return };
         sometimes!("store: a peer asks whether it is a member");
         let others = peer.region.peers.iter().chain(peer.addresses.values());
         for to in others.filter(|member| member.id != peer.id) {
-            self.out.push(peer.say(*to, MessageBody::AmIMember));
+            self.cx.out.push(peer.message_to(*to, MessageBody::AmIMember));
         }
-        self.out.push(Output::AskRegion { region_id });
+        self.cx.out.push(Output::AskRegion { region_id });
     }
 
-    /// Tells a sender that it is no member any more.
+    /// Tells the sender if the local peer knows that the sender was removed.
     fn tell_gone(&mut self, message: &StoreMessage) {
-        let Some(peer) = self.peers.get(&message.region_id) else { return };
-        let region = peer.region.clone();
-        let is_member = region.peers.iter().any(|peer| peer.id == message.from.id);
-        if peer.is_initialised() && message.epoch.conf_ver < region.epoch.conf_ver && !is_member {
-            self.send_gone(message, Region::clone(&region));
-        }
-    }
-
-    fn send_gone(&mut self, message: &StoreMessage, region: Region) {
-        self.out.push(Output::Send(Box::new(StoreMessage {
-            region_id: message.region_id,
-            from: message.to,
-            to: message.from,
-            epoch: region.epoch,
-            body: MessageBody::Gone { region },
-        })));
+        let peer = self.cx.peers.get(&message.region_id);
+        self.cx.out.extend(peer.and_then(|peer| gone_message(message, &peer.region)));
     }
 }
 
@@ -371,9 +334,20 @@ fn is_of_another(peer: &Peer, message: &StoreMessage) -> bool {
     match &message.body {
         MessageBody::Raft { message: raft, range } => {
             message.epoch != RegionEpoch::default()
-                && may_begin_peer(&raft.body)
+                && may_create_peer(&raft.body)
                 && is_another(&peer.region, &range.start)
         }
         _ => false,
     }
+}
+
+/// The reply for a sender that `region` shows to be removed. An uninitialized region has `conf_ver` 0 and shows nothing.
+fn gone_message<A>(message: &StoreMessage, region: &Region) -> Option<Output<A>> {
+    let is_removed = message.epoch.conf_ver < region.epoch.conf_ver
+        && region.peers.iter().all(|peer| peer.id != message.from.id);
+    is_removed.then(|| {
+        let StoreMessage { region_id, from, to, .. } = *message;
+        let (epoch, body) = (region.epoch, MessageBody::Gone { region: region.clone() });
+        Output::Send(Box::new(StoreMessage { region_id, from: to, to: from, epoch, body }))
+    })
 }

@@ -1,139 +1,107 @@
-//! All peers of one store, as one step machine.
+//! All peers of one store, as one state machine.
 //!
-//! [`Store::step`] takes one input; [`Store::turn`] then does what has come of all of them: one Ready of every peer that
-//! has one, their log writes in one batch, as often as there is more. Nothing here waits. What must be waited for is an
-//! output now and an input later: the sync of the log, the application of entries, the making of snapshots.
+//! [`Store::step`] takes one input. [`Store::turn`] then handles the Readies of all peers and batches their log writes.
+//! The store never blocks: a log sync, an apply task or a snapshot job is an output now, and its result is a later input.
+//! The applier is a separate state machine, so that it can apply entries while the store replicates later ones.
 //!
-//! A store and its applier are two machines so that entries are applied while others are being replicated. The store
-//! believes what the applier has told it; who reads looks into the engine itself.
+//! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers (`open.rs`,
+//! `lifecycle.rs`). Every other job belongs to a component with private state, which borrows the shared `Context`.
 
-mod alone;
-mod hand_over;
+mod context;
+mod drain;
 mod hibernate;
-mod in_out;
-mod life;
-mod log_gc;
-mod look;
+mod lifecycle;
 mod messages;
 mod open;
 mod reads;
+mod region_map;
 mod reports;
 mod requests;
 mod resolved;
 mod snapshots;
-mod splits;
+mod split_checker;
+mod status;
 mod worklist;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::Bound::{Excluded, Unbounded},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, VecDeque};
 
-use engine::{Engine, Snapshot as EngineSnapshot};
-use raft_log::{LogBatch, RaftLog, Ticket};
-use rustc_hash::FxHashMap;
+use raft_log::{LogBatch, Ticket};
 use types::{
-    Bytes, KeyRange, PeerId, Region, RegionError, RegionId,
+    KeyRange, PeerId, Region, RegionId, TimeStamp,
     marks::{mutant, sometimes},
 };
 
+use self::{context::Context, region_map::RegionMap, worklist::Worklist};
 use crate::{
+    admin::{compact_log, force_leader::PendingForceLeader},
     apply::{Applied, Effect},
-    config::StoreConfig,
-    error::{Error, Result},
+    error::Result,
     message::StoreMessage,
-    peer::Peer,
-    state::{self, ApplyState},
+    state::ApplyState,
 };
 
-pub use in_out::{DiskRoom, Input, Output, Response, Token};
+pub use crate::{
+    events::{Input, Output},
+    request::{DiskRoom, Request, RequestKind, Response, Token},
+};
+pub(crate) use lifecycle::initial_log;
 pub use open::bootstrap;
-pub(crate) use reports::Reported;
-pub use requests::{Request, RequestKind};
-pub(crate) use splits::Extent;
+pub use reads::check_read;
 
-use worklist::Worklist;
-
-/// What has to be durable in the engine first.
+/// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
-enum AfterSync {
-    /// Then the log may be compacted.
-    Compact(RegionId, PeerId, u64),
-    /// Then the log of a region that is gone may go.
-    Remove(RegionId),
-    /// Then the file of a snapshot may go.
-    Forget(RegionId, ApplyState),
-    /// Then nobody comes back to these keys who was there before.
-    Settle(KeyRange),
-    /// Then the only peer of a region may begin.
-    Begin(Region, ApplyState),
-}
-
-/// A region whose peer here is being destroyed.
-#[derive(Debug)]
-struct Destroying {
-    /// Its keys, and those that it had when the applier was last heard of.
-    ranges: Vec<KeyRange>,
-    /// How far it was.
-    applied: ApplyState,
+pub(crate) enum AfterSync {
+    /// Truncate a peer's log up to this index.
+    CompactLog(RegionId, PeerId, u64),
+    /// Remove the log of a destroyed peer and release its ranges.
+    FinishDestroy(RegionId),
+    /// Delete the files of received snapshots up to this one.
+    DeleteSnapshot(RegionId, ApplyState),
+    /// Release a range that a split gave to a child.
+    ReleaseRange(KeyRange),
+    /// Start the peer of a recovered region.
+    RestartAsSoleVoter(Region, ApplyState),
 }
 
 /// All peers of a store.
 pub struct Store<A> {
-    config: StoreConfig,
-    engine: Arc<dyn Engine>,
-    log: RaftLog,
+    pub(crate) cx: Context<A>,
+    pub(crate) regions: RegionMap,
     rng: runtime::Rng,
-    /// Boxed: the map is at most full, and a peer has more than a kilobyte.
-    peers: FxHashMap<RegionId, Box<Peer>>,
-    /// The regions that are initialised here, by their first keys. They never overlap.
-    ranges: BTreeMap<Bytes, RegionId>,
-    /// Peers that may have a Ready.
-    dirty: Worklist,
-    /// Peers that get ticks; the others sleep (`hibernate.rs`). Who has fallen asleep is in it until the next tick.
-    awake: Worklist,
-    sleepers: hibernate::Sleepers,
-    /// Peers whose Readies wait for the disk.
-    flying: Worklist,
-    /// Regions whose peer here is being destroyed: nobody new lives there before that is durable.
-    destroying: BTreeMap<RegionId, Destroying>,
-    /// Keys that splits have given to regions of their own: until that is durable, a start may find the old region with
-    /// them and apply its entries again.
-    unsettled: Vec<KeyRange>,
-    /// Regions whose peers here are about to go on alone (`alone.rs`).
-    resting: BTreeMap<RegionId, alone::Resting>,
-    /// The regions of snapshots that were accepted in this turn: after it, their peers say that they install them.
-    accepted: Vec<Region>,
-    /// The first votes for regions that a split is going to make here.
-    early: VecDeque<StoreMessage>,
-    after_sync: Vec<AfterSync>,
-    /// Those of a sync that is under way.
+    /// Peers with an unpersisted Ready.
+    unpersisted: Worklist,
+    /// Vote requests for regions that a pending split will create here.
+    pub(crate) early_votes: VecDeque<StoreMessage>,
+    pub(crate) force_leaders: BTreeMap<RegionId, PendingForceLeader>,
+    /// Actions that wait for the next engine sync.
+    pub(crate) after_sync: Vec<AfterSync>,
+    /// Actions that wait for the engine sync in progress.
     syncing: Option<Vec<AfterSync>>,
-    /// Regions that the scheduler is told of, by the tick of each period in which it is (`reports.rs`).
-    reporting: BTreeSet<(u64, RegionId)>,
-    /// Regions that may have grown too much: they are looked at with the next check (`splits.rs`).
-    grown: BTreeSet<RegionId>,
-    /// Regions that are to be looked at, and how many are being looked at.
-    to_check: BTreeSet<RegionId>,
-    checking: usize,
-    snapshots: snapshots::Snapshotting,
-    resolving: resolved::Resolving,
-    /// Requests of followers whose timestamps are not noted yet (`reads.rs`), and the number of the last one.
-    held_reads: VecDeque<reads::HeldRead>,
-    last_held: u64,
-    /// It is about to stop.
-    leaving: Option<Box<hand_over::HandOver>>,
     disk_room: DiskRoom,
-    ticks: u64,
-    out: Vec<Output<A>>,
+    pub(crate) hibernator: hibernate::Hibernator,
+    reporter: reports::Reporter,
+    split_checker: split_checker::SplitChecker,
+    snapshots: snapshots::SnapshotScheduler,
+    resolver: resolved::Resolver,
+    follower_reads: reads::FollowerReads,
+    /// Set once the store is shutting down.
+    drain: Option<drain::LeaderDrain>,
+}
+
+/// The peers for which a tick found more work.
+#[derive(Default)]
+struct DuePeers {
+    leaderless: Vec<RegionId>,
+    stale_heartbeat: Vec<RegionId>,
+    idle_leaders: Vec<RegionId>,
+    pending_hibernation: Vec<RegionId>,
 }
 
 impl<A> std::fmt::Debug for Store<A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Store")
-            .field("id", &self.config.store_id)
-            .field("peers", &self.peers.len())
+            .field("id", &self.cx.config.store_id)
+            .field("peers", &self.cx.peers.len())
             .finish_non_exhaustive()
     }
 }
@@ -144,24 +112,15 @@ impl<A> Store<A> {
     /// # Errors
     /// The store can't go on.
     pub fn step(&mut self, input: Input<A>) -> Result<()> {
+        let cx = &mut self.cx;
         match input {
             Input::Tick => self.tick(),
-            Input::TimeLost => {
-                // Who sleeps has none.
-                for region_id in self.awake.take() {
-                    self.awake.note(region_id);
-                    let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-                    if peer.leads() {
-                        peer.node.forget_lease();
-                        self.dirty.note(region_id);
-                    }
-                }
-            }
+            Input::TimeLost => self.expire_leases(),
             Input::Message(message) => self.on_message(*message)?,
             Input::Request(request) => self.on_request(request)?,
             Input::LogSynced(ticket) => {
                 self.on_log_synced(ticket);
-                self.apply_rests(ticket)?;
+                self.apply_log_tails(ticket)?;
             }
             Input::Applied(applied) => {
                 for applied in applied {
@@ -170,24 +129,33 @@ impl<A> Store<A> {
             }
             Input::EngineSynced => self.on_engine_synced()?,
             Input::DiskRoom(room) => self.disk_room = room,
-            Input::ReportAll => self.report_all(),
-            Input::HandOver { stopping } => self.on_hand_over(stopping),
+            Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
+            Input::HandOver { stopping } => {
+                self.drain.insert(drain::LeaderDrain::new(stopping)).tick(cx, &mut self.hibernator);
+            }
             Input::RegionKnown(region) => self.on_region_known(&region),
-            Input::Resolve { since, ts, held } => self.on_resolve(since, ts, &held),
-            Input::ReadNoted(number) => self.on_read_noted(number)?,
+            Input::Resolve { since, ts, held } => {
+                let held = resolved::held_regions(&self.regions, &held);
+                self.resolver.on_resolve(cx, self.reporter.led_regions(), since, ts, &held);
+            }
+            Input::ReadNoted(number) => {
+                if let Some(message) = self.follower_reads.release(number) {
+                    self.on_message(message)?;
+                }
+            }
             Input::SnapshotMade { region_id, descriptor } => {
-                self.on_snapshot_made(region_id, descriptor);
+                self.snapshots.on_generated(cx, region_id, descriptor);
             }
             Input::SnapshotSent { region_id, to, arrived } => {
-                self.on_snapshot_sent(region_id, to, arrived);
+                self.snapshots.on_sent(cx, region_id, to, arrived);
             }
             Input::SplitChecked { region_id, epoch, found } => {
-                self.on_split_checked(region_id, epoch, found);
+                self.split_checker.on_split_checked(cx, region_id, epoch, found);
             }
             Input::Unreachable { region_id, peer } => {
-                if let Some(own) = self.peers.get_mut(&region_id) {
+                if let Some(own) = self.cx.peers.get_mut(&region_id) {
                     own.node.report_unreachable(peer.0);
-                    self.dirty.note(region_id);
+                    self.cx.dirty.note(region_id);
                 }
             }
         }
@@ -200,223 +168,259 @@ impl<A> Store<A> {
     /// The store can't go on.
     pub fn turn(&mut self) -> Result<Vec<Output<A>>> {
         let mut must_sync = false;
-        self.ask_of_reads();
-        while !self.dirty.is_empty() {
-            let dirty = self.dirty.take();
-            let mut batch = LogBatch::new();
-            let mut persisting = Vec::new();
-            for &region_id in &dirty {
-                let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-                let (snapshots, most) = (&mut self.snapshots, self.config.snapshots_sending_max);
-                let may_send = |to| snapshots.may_send(region_id, to, most);
-                if let Some(ready) = peer.take_ready(&mut batch, &mut self.out, may_send)? {
-                    must_sync |= ready.must_sync;
-                    persisting.push((region_id, ready));
-                }
-            }
-            let ticket = match batch.is_empty() {
-                true => {
-                    // A log that has failed hands out no entries. Peers that have some to apply would ask again for ever.
-                    self.log.check()?;
-                    self.log.durable()
-                }
-                false => self.log.append(batch)?,
-            };
-            let durable = self.log.durable();
-            for (region_id, ready) in persisting {
-                let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-                peer.appended(ready, ticket);
-                // Those that wait for nothing.
-                let is_alone = peer.region.peers.len() == 1;
-                let durable = match is_alone && mutant!("alone_answers_before_sync") {
-                    true => ticket,
-                    false => durable,
-                };
-                peer.synced(durable, &mut self.out);
-                if peer.is_flying() {
-                    self.flying.note(region_id);
-                }
-            }
+        self.follower_reads.poll(&mut self.cx);
+        while !self.cx.dirty.is_empty() {
+            let dirty = self.cx.dirty.take();
+            must_sync |= self.persist_readies(&dirty)?;
             for region_id in dirty {
-                self.make_snapshot_if_wanted(region_id);
-                let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-                peer.publish(self.ticks, &mut self.out);
-                if peer.is_removed && !peer.leads() {
+                self.snapshots.generate_if_wanted(&mut self.cx, region_id);
+                let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+                peer.publish(self.cx.ticks, &mut self.cx.out);
+                if peer.lifecycle.is_removed() && !peer.leads() {
                     self.destroy(region_id);
                 } else if peer.node.has_ready() {
-                    self.dirty.note(region_id);
+                    self.cx.dirty.note(region_id);
                 }
             }
         }
-        self.accepted.clear();
+        self.regions.release_accepted();
         if must_sync {
-            self.out.push(Output::SyncLog);
+            self.cx.out.push(Output::SyncLog);
         }
         if self.syncing.is_none() && !self.after_sync.is_empty() {
             self.syncing = Some(std::mem::take(&mut self.after_sync));
-            self.out.push(Output::SyncEngine);
+            self.cx.out.push(Output::SyncEngine);
         }
         // The next turn mostly says as much.
-        let room = Vec::with_capacity(self.out.len());
-        Ok(std::mem::replace(&mut self.out, room))
+        let next = Vec::with_capacity(self.cx.out.len());
+        Ok(std::mem::replace(&mut self.cx.out, next))
     }
 
-    /// A peer begins, and is awake.
-    fn begin(&mut self, peer: Peer) {
-        let region_id = peer.region_id();
-        self.peers.insert(region_id, Box::new(peer));
-        self.awake.note(region_id);
-        self.dirty.note(region_id);
+    /// Takes one Ready from each of these peers and appends their log writes as one batch. Returns whether the log must be
+    /// synced.
+    fn persist_readies(&mut self, dirty: &[RegionId]) -> Result<bool> {
+        let mut must_sync = false;
+        let mut batch = LogBatch::new();
+        let mut persisting = Vec::new();
+        for &region_id in dirty {
+            let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+            let (snapshots, most) = (&mut self.snapshots, self.cx.config.snapshots_sending_max);
+            let may_send = |to| snapshots.may_send(region_id, to, most);
+            if let Some(ready) = peer.take_ready(&mut batch, &mut self.cx.out, may_send)? {
+                must_sync |= ready.must_sync;
+                if let Some(region) = ready.snapshot_region() {
+                    self.regions.reserve_installing(region);
+                }
+                persisting.push((region_id, ready));
+            }
+        }
+        let ticket = if batch.is_empty() {
+            // A log that has failed hands out no entries. Peers that have some to apply would ask again for ever.
+            self.cx.log.check()?;
+            self.cx.log.durable()
+        } else {
+            self.cx.log.append(batch)?
+        };
+        let durable = self.cx.log.durable();
+        for (region_id, ready) in persisting {
+            let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+            peer.appended(ready, ticket);
+            // Those that wait for nothing.
+            let is_alone = peer.region.peers.len() == 1;
+            let durable =
+                if is_alone && mutant!("alone_answers_before_sync") { ticket } else { durable };
+            peer.synced(durable, &mut self.cx.out);
+            if peer.has_unpersisted_ready() {
+                self.unpersisted.note(region_id);
+            }
+        }
+        Ok(must_sync)
     }
 
     fn tick(&mut self) {
-        self.ticks += 1;
-        let looks = self.ticks.is_multiple_of(u64::from(self.config.log_gc_ticks.max(1)));
-        let (mut lost, mut news) = (Vec::new(), Vec::new());
-        let (mut idle, mut drowsy) = (Vec::new(), Vec::new());
-        let patience = self.config.stale_ticks;
-        let until_sleep = hibernate::patience(&self.config, self.peers.len() - self.sleeping());
-        for region_id in self.awake.take() {
-            let peer = self.peers.get_mut(&region_id).filter(|peer| peer.sleeps_under.is_none());
+        self.cx.ticks += 1;
+        let due = self.tick_peers();
+        for region_id in due.leaderless {
+            self.ask_membership(region_id);
+        }
+        let cx = &mut self.cx;
+        for region_id in due.stale_heartbeat {
+            self.reporter.report_progress(cx, &mut self.split_checker, region_id, true);
+        }
+        self.reporter.report_due(cx, &mut self.split_checker);
+        self.split_checker.tick(cx);
+        self.hibernator.hibernate_leaders(cx, due.idle_leaders);
+        for region_id in due.pending_hibernation {
+            self.hibernator.try_hibernate(cx, region_id);
+        }
+        self.hibernator.tick(cx, &self.regions);
+        self.resolver.tick(cx, self.reporter.led_regions().next().is_some());
+        if let Some(drain) = &mut self.drain {
+            drain.tick(cx, &mut self.hibernator);
+        }
+    }
+
+    /// Ticks every peer that is awake.
+    fn tick_peers(&mut self) -> DuePeers {
+        let cx = &mut self.cx;
+        let mut due = DuePeers::default();
+        let is_gc_tick = cx.ticks.is_multiple_of(u64::from(cx.config.log_gc_ticks.max(1)));
+        let idle_timeout =
+            hibernate::idle_timeout(&cx.config, cx.peers.len() - self.hibernator.count());
+        for region_id in cx.awake.take() {
+            let peer =
+                cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
             let Some(peer) = peer else { continue };
-            self.awake.note(region_id);
-            peer.idle = peer.idle.saturating_add(1);
-            peer.leaderless = if peer.leads() { 0 } else { peer.leaderless + 1 };
-            if patience <= peer.leaderless {
-                peer.leaderless = 0;
-                lost.push(region_id);
+            cx.awake.note(region_id);
+            peer.hibernation.tick();
+            peer.leaderless_ticks = if peer.leads() { 0 } else { peer.leaderless_ticks + 1 };
+            if cx.config.stale_ticks <= peer.leaderless_ticks {
+                peer.leaderless_ticks = 0;
+                due.leaderless.push(region_id);
             }
-            if looks && peer.leads() {
-                log_gc::compact_if_long(&self.config, &self.log, peer);
+            if is_gc_tick && peer.leads() {
+                compact_log::propose_if_due(&cx.config, &cx.log, peer);
             }
-            if looks && peer.node.storage().has_snapshot() {
-                let patience = self.config.snapshot_ticks;
-                if let Some(applied) = snapshots::drop_if_unused(peer, self.ticks, patience) {
-                    self.out.push(Output::ForgetMade { region_id, applied });
-                }
+            if is_gc_tick && peer.node.storage().has_snapshot() {
+                peer.expire_snapshot(cx.ticks, cx.config.snapshot_ticks, &mut cx.out);
             }
-            if reports::has_news(&self.config, peer) {
-                news.push(region_id);
+            if peer.is_heartbeat_stale(&cx.config) {
+                due.stale_heartbeat.push(region_id);
             }
-            // Who falls asleep need not say any more that it is there.
-            if hibernate::is_idle(&self.config, until_sleep, peer)
-                && self.sleepers.hears_all(&self.config, self.ticks, peer)
+            // A leader that is about to hibernate sends no more Raft heartbeats.
+            if hibernate::is_idle(&cx.config, idle_timeout, peer)
+                && self.hibernator.hears_all(&cx.config, cx.ticks, peer)
             {
-                idle.push(region_id);
+                due.idle_leaders.push(region_id);
                 continue;
             }
             peer.node.tick();
-            // Most followers have only grown older.
             if peer.leads() || peer.node.has_ready() {
-                self.dirty.note(region_id);
+                cx.dirty.note(region_id);
             }
-            if peer.is_drowsy {
-                drowsy.push(region_id);
+            if peer.hibernation.is_pending() {
+                due.pending_hibernation.push(region_id);
             }
         }
-        for region_id in lost {
-            self.ask_membership(region_id);
+        due
+    }
+
+    /// Drops all leases after the process was paused. Hibernated peers hold no lease.
+    fn expire_leases(&mut self) {
+        for region_id in self.cx.awake.take() {
+            self.cx.awake.note(region_id);
+            if let Some(peer) = self.cx.peers.get_mut(&region_id).filter(|peer| peer.leads()) {
+                peer.node.forget_lease();
+                self.cx.dirty.note(region_id);
+            }
         }
-        for region_id in news {
-            self.report_progress(region_id, true);
-        }
-        self.report_due();
-        if self.ticks.checked_rem(self.config.split_check_ticks.into()) == Some(0) {
-            self.check_grown();
-        }
-        self.let_sleep(idle);
-        for region_id in drowsy {
-            self.nod_off(region_id);
-        }
-        self.watch_sleepers();
-        self.shrink_sleepers();
-        self.resolve_some();
-        self.hand_over_some();
     }
 
     fn on_log_synced(&mut self, ticket: Ticket) {
-        for region_id in self.flying.take() {
-            let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-            if peer.synced(ticket, &mut self.out) && peer.node.has_ready() {
-                self.dirty.note(region_id);
+        for region_id in self.unpersisted.take() {
+            let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+            if peer.synced(ticket, &mut self.cx.out) && peer.node.has_ready() {
+                self.cx.dirty.note(region_id);
             }
-            if peer.is_flying() {
-                self.flying.note(region_id);
+            if peer.has_unpersisted_ready() {
+                self.unpersisted.note(region_id);
             }
         }
     }
 
-    fn on_applied(&mut self, applied: Applied<A>) -> Result<()> {
-        let region_id = applied.region_id;
-        if applied.effects.iter().any(|effect| matches!(effect, Effect::Destroyed)) {
-            self.after_sync.push(AfterSync::Remove(region_id));
-            if let Some(Destroying { applied, .. }) = self.destroying.get(&region_id) {
-                self.after_sync.push(AfterSync::Forget(region_id, *applied));
+    fn on_applied(&mut self, mut applied: Applied<A>) -> Result<()> {
+        let (region_id, effects) = (applied.region_id, std::mem::take(&mut applied.effects));
+        if effects.iter().any(|effect| matches!(effect, Effect::Destroyed)) {
+            self.after_sync.push(AfterSync::FinishDestroy(region_id));
+            if let Some(applied) = self.regions.destroying(region_id) {
+                self.after_sync.push(AfterSync::DeleteSnapshot(region_id, applied));
             }
             return Ok(());
         }
-        let Some(peer) = self.peers.get_mut(&region_id).filter(|peer| peer.id == applied.peer_id)
+        let Some(peer) =
+            self.cx.peers.get_mut(&region_id).filter(|peer| peer.id == applied.peer_id)
         else {
-            return self.on_applied_by_gone(&applied.effects, applied.state);
+            return self.on_applied_without_peer(&effects, applied.state);
         };
-        let effects = applied.effects.clone();
         let (epoch, resolved_ts) = (peer.region.epoch, peer.resolved.ts());
-        peer.extent.grow(applied.written);
-        let mut splits = Vec::new();
+        peer.size.grow(applied.written);
         for effect in &effects {
-            let before = peer.region.range.clone();
-            if let Some(applied) = peer.take_effect(effect, applied.state.index) {
-                self.out.push(Output::ForgetMade { region_id, applied });
-            }
-            match effect {
-                Effect::CompactLog { index } if mutant!("log_compacted_before_engine_sync") => {
-                    let mut batch = LogBatch::new();
-                    batch.compact_to(region_id.0, *index);
-                    self.log.append(batch)?;
-                }
-                Effect::CompactLog { index } => {
-                    let compact = AfterSync::Compact(region_id, peer.id, *index);
-                    self.after_sync.push(compact);
-                }
-                Effect::Installed { .. } if mutant!("snapshot_forgotten_before_engine_sync") => {
-                    let applied = applied.state;
-                    self.out.push(Output::ForgetSnapshot { region_id, applied });
-                }
-                Effect::Installed { .. } => {
-                    let forget = AfterSync::Forget(region_id, applied.state);
-                    self.after_sync.push(forget);
-                }
-                Effect::Split { regions } => splits.push(regions.clone()),
-                Effect::Members { .. } | Effect::Destroyed | Effect::Alone { .. } => {}
-            }
-            if peer.region.range != before || matches!(effect, Effect::Installed { .. }) {
-                peer.extent.forget();
-                let range = peer.region.range.clone();
-                if self.ranges.get(&before.start) == Some(&region_id) {
-                    self.ranges.remove(&before.start);
-                }
-                self.ranges.insert(range.start, region_id);
-            }
+            self.post_apply(region_id, effect, applied.state)?;
         }
-        peer.on_applied(applied, &mut self.out);
-        let (leads, is_drowsy) = (peer.leads(), peer.is_drowsy);
-        // Of a follower that has only applied more there is nothing to say.
+        let cx = &mut self.cx;
+        let Some(peer) = cx.peers.get_mut(&region_id) else { return Ok(()) };
+        peer.on_applied(applied, &mut cx.out);
+        let (leads, is_changed) = (peer.leads(), peer.region.epoch != epoch);
+        // A follower that only applied writes has nothing to publish.
         if leads || !effects.is_empty() || peer.node.has_ready() {
-            self.dirty.note(region_id);
+            cx.dirty.note(region_id);
         }
-        let is_changed = peer.region.epoch != epoch;
-        if leads && peer.extent.is_due(&self.config.split) {
-            self.grown.insert(region_id);
+        self.split_checker.note_if_due(&cx.config, peer);
+        if peer.hibernation.is_pending() {
+            self.hibernator.try_hibernate(cx, region_id);
         }
-        if is_drowsy {
-            self.nod_off(region_id);
+        self.reporter.report_progress(cx, &mut self.split_checker, region_id, is_changed);
+        for effect in &effects {
+            if let Effect::Split { regions } = effect {
+                self.post_apply_split(regions, leads, resolved_ts)?;
+            }
         }
-        self.report_progress(region_id, is_changed);
-        for regions in splits {
-            self.begin_children(&regions, leads, resolved_ts)?;
-            if leads {
-                let regions = regions.iter().map(|region| Region::clone(region)).collect();
-                self.out.push(Output::WasSplit { regions });
+        Ok(())
+    }
+
+    /// Updates the peer that applied `effect`. The children of a split are created afterwards.
+    fn post_apply(
+        &mut self,
+        region_id: RegionId,
+        effect: &Effect,
+        state: ApplyState,
+    ) -> Result<()> {
+        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+        // Followers must learn of the commit soon, because the children of a split hold elections.
+        peer.node.tell_commit();
+        if !matches!(effect, Effect::CompactLog { .. }) {
+            peer.drop_snapshot(&mut self.cx.out);
+        }
+        match effect {
+            Effect::Members { change, region } => {
+                peer.post_apply_conf_change(change, region, state.index);
+            }
+            Effect::Split { regions } => self.replace_region(&regions[0]),
+            Effect::CompactLog { index } => compact_log::post_apply(
+                &self.cx.log,
+                region_id,
+                peer.id,
+                *index,
+                &mut self.after_sync,
+            )?,
+            Effect::Installed { region } => {
+                peer.lifecycle.finish_install();
+                self.regions.release_installing(region_id);
+                self.replace_region(region);
+                if mutant!("snapshot_forgotten_before_engine_sync") {
+                    self.cx.out.push(Output::ForgetSnapshot { region_id, applied: state });
+                } else {
+                    self.after_sync.push(AfterSync::DeleteSnapshot(region_id, state));
+                }
+            }
+            Effect::Destroyed | Effect::Alone { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// A peer that is gone has still applied something: what a split has made of its region lives on.
+    fn on_applied_without_peer(&mut self, effects: &[Effect], applied: ApplyState) -> Result<()> {
+        for effect in effects {
+            match effect {
+                Effect::Split { regions } => {
+                    sometimes!("store: a peer is gone before its last split is known");
+                    self.post_apply_split(regions, false, TimeStamp::ZERO)?;
+                }
+                Effect::Alone { region } => {
+                    self.after_sync
+                        .push(AfterSync::RestartAsSoleVoter(Region::clone(region), applied));
+                }
+                _ => {}
             }
         }
         Ok(())
@@ -426,94 +430,34 @@ impl<A> Store<A> {
         let mut batch = LogBatch::new();
         for after in self.syncing.take().unwrap_or_default() {
             match after {
-                AfterSync::Compact(region_id, peer_id, index) => {
-                    let lives = self.peers.get(&region_id).is_some_and(|peer| peer.id == peer_id);
-                    let last = self.log.bounds(region_id.0).map_or(0, |bounds| bounds.last_index);
+                AfterSync::CompactLog(region_id, peer_id, index) => {
+                    let lives =
+                        self.cx.peers.get(&region_id).is_some_and(|peer| peer.id == peer_id);
+                    let last =
+                        self.cx.log.bounds(region_id.0).map_or(0, |bounds| bounds.last_index);
                     if lives && index <= last {
                         batch.compact_to(region_id.0, index);
                     }
                 }
-                AfterSync::Remove(region_id) => {
-                    // Who lives here by now is a later peer, and the log is its own (see `begin_child`).
-                    if !self.peers.contains_key(&region_id) {
+                AfterSync::FinishDestroy(region_id) => {
+                    // Who lives here by now is a later peer, and the log is its own (see `create_child`).
+                    if !self.cx.peers.contains_key(&region_id) {
                         batch.remove(region_id.0);
                     }
-                    self.destroying.remove(&region_id);
+                    self.regions.release_destroying(region_id);
                 }
-                AfterSync::Begin(region, applied) => self.begin_alone(region, applied)?,
-                AfterSync::Forget(region_id, applied) => {
-                    self.out.push(Output::ForgetSnapshot { region_id, applied });
+                AfterSync::RestartAsSoleVoter(region, applied) => {
+                    self.restart_as_sole_voter(region, applied)?;
                 }
-                AfterSync::Settle(range) => {
-                    if let Some(at) = self.unsettled.iter().position(|other| *other == range) {
-                        self.unsettled.swap_remove(at);
-                    }
+                AfterSync::DeleteSnapshot(region_id, applied) => {
+                    self.cx.out.push(Output::ForgetSnapshot { region_id, applied });
                 }
+                AfterSync::ReleaseRange(range) => self.regions.release_unsynced(&range),
             }
         }
         if !batch.is_empty() {
-            self.log.append(batch)?;
+            self.cx.log.append(batch)?;
         }
         Ok(())
-    }
-
-    /// Whether keys of `range` are in an initialised region of this store, other than `except`.
-    fn overlaps(&self, range: &KeyRange, except: RegionId) -> bool {
-        if mutant!("overlap_is_not_checked") {
-            return false;
-        }
-        let end = match range.end.is_empty() {
-            true => Unbounded,
-            false => Excluded(&range.end[..]),
-        };
-        // They never overlap each other: from the end of `range` back, whoever ends before it is the last to look at.
-        for (_, id) in self.ranges.range::<[u8], _>((Unbounded, end)).rev() {
-            let Some(peer) = self.peers.get(id) else { continue };
-            let end = &peer.region.range.end;
-            if !end.is_empty() && *end <= range.start {
-                return false;
-            }
-            if *id != except {
-                return true;
-            }
-        }
-        false
-    }
-}
-
-/// The region that a read may look at, in a snapshot of the engine that was taken after [`Output::Read`].
-///
-/// Entries of a later term than the read's must not be shown: their leader may answer reads from what it has applied, which
-/// may be less, as long as nobody has asked it.
-///
-/// # Errors
-/// The region has changed, or is gone, or has a later leader. `Err(Err(_))`: the engine failed.
-pub fn check_read(
-    snapshot: &dyn EngineSnapshot,
-    region_id: RegionId,
-    version: u64,
-    term: u64,
-) -> Result<Region, Result<RegionError, Error>> {
-    let found = state::region_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
-    match found {
-        Some(found)
-            if found.state == state::PeerState::Normal || mutant!("read_of_a_tombstone") =>
-        {
-            if found.region.epoch.version != version && !mutant!("read_without_region_check") {
-                sometimes!("store: a read is refused in the snapshot because of a split");
-                return Err(Ok(RegionError::EpochNotMatch { regions: vec![found.region] }));
-            }
-            let applied =
-                state::apply_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
-            if applied.is_some_and(|applied| term < applied.term) {
-                sometimes!("store: a read is refused in the snapshot because of a later leader");
-                return Err(Ok(RegionError::NotLeader { region: region_id, leader: None }));
-            }
-            Ok(found.region)
-        }
-        _ => {
-            sometimes!("store: a read is refused in the snapshot because the peer is gone");
-            Err(Ok(RegionError::RegionNotFound { region: region_id }))
-        }
     }
 }

@@ -10,18 +10,17 @@
 //!   stands where a snapshot does that was received and refused before the split came, the region's keys tell: those that
 //!   are another region's here come by the split.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 
 use engine::{Engine, WriteBatch};
 use raft_log::{LogBatch, RaftLog};
-use types::{Bytes, KeyRange, Region, RegionId, marks::sometimes};
+use types::{Region, RegionId, marks::sometimes};
 
-use super::{Destroying, Output, Store, life::first_log};
+use super::{Context, Output, Store, initial_log};
 use crate::{
     apply::Task,
     config::StoreConfig,
     error::{Error, Result},
-    peer::Peer,
     snapshot::Snapshots,
     state::{self, ApplyState, FIRST_INDEX, PeerState},
 };
@@ -58,38 +57,26 @@ impl<A> Store<A> {
         // A killed process may have left what is not on disk yet. Logs and files are removed below because the engine has
         // what they were for: the next crash must not take it.
         engine.sync()?;
+        let (peers, dirty, awake) = Default::default();
         let mut store = Store {
-            config,
-            engine,
-            log,
+            cx: Context { config, engine, log, peers, dirty, awake, ticks: 0, out: Vec::new() },
+            regions: Default::default(),
             rng,
-            peers: Default::default(),
-            ranges: Default::default(),
-            dirty: Default::default(),
-            awake: Default::default(),
-            sleepers: Default::default(),
-            flying: Default::default(),
-            destroying: Default::default(),
-            unsettled: Vec::new(),
-            resting: Default::default(),
-            accepted: Vec::new(),
-            early: VecDeque::new(),
+            unpersisted: Default::default(),
+            early_votes: Default::default(),
+            force_leaders: Default::default(),
             after_sync: Vec::new(),
             syncing: None,
-            reporting: Default::default(),
-            grown: Default::default(),
-            to_check: Default::default(),
-            checking: 0,
-            snapshots: Default::default(),
-            resolving: Default::default(),
-            held_reads: VecDeque::new(),
-            last_held: 0,
-            leaving: None,
             disk_room: Default::default(),
-            ticks: 0,
-            out: Vec::new(),
+            hibernator: Default::default(),
+            reporter: Default::default(),
+            split_checker: Default::default(),
+            snapshots: Default::default(),
+            resolver: Default::default(),
+            follower_reads: Default::default(),
+            drain: None,
         };
-        let snapshot = store.engine.snapshot()?;
+        let snapshot = store.cx.engine.snapshot()?;
         let found = state::region_states(&*snapshot)?;
         let live: Vec<&Region> = found
             .iter()
@@ -112,7 +99,7 @@ impl<A> Store<A> {
         if !found.is_empty() {
             store.sweep();
         }
-        let installing = store.peers.values().filter_map(|peer| peer.installing.as_ref());
+        let installing = store.cx.peers.values().filter_map(|peer| peer.lifecycle.installing());
         let needed = installing.map(|found| (found.region.id, found.applied)).collect();
         snapshots.remove_all_but(&needed)?;
         Ok(store)
@@ -121,19 +108,9 @@ impl<A> Store<A> {
     /// Has removed what no region has. A crash can take that a snapshot has made a region smaller: what it no longer has is
     /// then nobody's, when the snapshot is installed again.
     fn sweep(&mut self) {
-        let mut ranges = Vec::new();
-        let mut start = Some(Bytes::new());
-        for id in self.ranges.values() {
-            let Some(peer) = self.peers.get(id) else { continue };
-            let range = &peer.region.range;
-            if let Some(start) = start.filter(|start| *start < range.start) {
-                ranges.push(KeyRange::new(start, range.start.clone()));
-            }
-            start = Some(range.end.clone()).filter(|end| !end.is_empty());
-        }
-        ranges.extend(start.map(|start| KeyRange::new(start, Bytes::new())));
+        let ranges = self.regions.gaps();
         if !ranges.is_empty() {
-            self.out.push(Output::Apply(Task::Sweep { ranges }));
+            self.cx.out.push(Output::Apply(Task::Sweep { ranges }));
         }
     }
 
@@ -146,13 +123,13 @@ impl<A> Store<A> {
         snapshots: &Snapshots,
     ) -> Result<()> {
         if applied.is_none() {
-            let Some(bounds) = self.log.bounds(region.id.0) else { return Ok(()) };
+            let Some(bounds) = self.cx.log.bounds(region.id.0) else { return Ok(()) };
             if bounds.base_index < FIRST_INDEX {
                 // The votes of a later peer that has no data yet.
                 return Ok(());
             }
             let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
-            let own = |region: &Region| region.peer_on(self.config.store_id).map(|peer| peer.id);
+            let own = |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
             // The log may be that of a later peer, which has acknowledged it.
             if let Some(descriptor) = snapshots.find_received(region.id, stands)?
                 && own(region) < own(&descriptor.region)
@@ -161,7 +138,7 @@ impl<A> Store<A> {
             }
             let mut batch = LogBatch::new();
             batch.remove(region.id.0);
-            self.log.append(batch)?;
+            self.cx.log.append(batch)?;
             return Ok(());
         }
         // Others may live in a part of the range by now.
@@ -169,9 +146,8 @@ impl<A> Store<A> {
         let ranges = if is_free { vec![region.range.clone()] } else { Vec::new() };
         sometimes!("store: a peer is destroyed again after a crash");
         let applied = applied.unwrap_or_default();
-        self.destroying
-            .insert(region.id, Destroying { ranges: vec![region.range.clone()], applied });
-        self.out.push(Output::Apply(Task::Destroy { region: region.clone(), ranges }));
+        self.regions.reserve_destroying(region.id, vec![region.range.clone()], applied);
+        self.cx.out.push(Output::Apply(Task::Destroy { region: region.clone(), ranges }));
         Ok(())
     }
 
@@ -182,20 +158,20 @@ impl<A> Store<A> {
         snapshots: &Snapshots,
     ) -> Result<()> {
         let (region_id, region) = (region.id, Arc::new(region));
-        let Some(own) = region.peer_on(self.config.store_id).copied() else {
+        let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
             // The state of a region is never written without the store's own peer, but as a tombstone.
             return Err(Error::Raft {
                 region: region_id,
                 error: raft::Error::State("the store is no member"),
             });
         };
-        let bounds = self.log.bounds(region_id.0);
+        let bounds = self.cx.log.bounds(region_id.0);
         let base = bounds.map_or(0, |bounds| bounds.base_index);
         if base < FIRST_INDEX {
             if applied.index != FIRST_INDEX {
                 return Err(Error::Gap { region: region_id, applied: applied.index, base });
             }
-            self.log.append(first_log(region_id, self.log.state(region_id.0)))?;
+            self.cx.log.append(initial_log(region_id, self.cx.log.state(region_id.0)))?;
         }
         if let Some(bounds) = bounds
             && applied.index < bounds.base_index
@@ -210,69 +186,46 @@ impl<A> Store<A> {
             let last = bounds.map_or(0, |bounds| bounds.last_index);
             return Err(Error::Gap { region: region_id, applied: applied.index, base: last });
         }
-        self.begin_known(region, own, applied)
-    }
-
-    /// A peer begins whose data are in the engine up to `applied`, and the rest in the log.
-    pub(super) fn begin_known(
-        &mut self,
-        region: Arc<Region>,
-        own: types::Peer,
-        applied: ApplyState,
-    ) -> Result<()> {
-        let region_id = region.id;
-        let task = Task::Register { region: region.clone(), peer_id: own.id, applied };
-        self.out.push(Output::Apply(task));
-        let alone = region.peers.len() == 1;
-        let start = region.range.start.clone();
-        let rng = self.rng.fork();
-        let mut peer = Peer::new(&self.config, self.log.clone(), own.id, region, applied, rng)?;
-        if alone {
-            peer.node.campaign();
-        }
-        self.ranges.insert(start, region_id);
-        self.begin(peer);
-        Ok(())
+        self.restore_peer(region, own, applied)
     }
 
     /// A crash came between the log, which begins after a snapshot, and the engine, which does not have it.
     fn install_again(&mut self, descriptor: crate::snapshot::Descriptor) -> Result<()> {
         sometimes!("store: a snapshot is installed again after a crash");
         let region = Arc::new(descriptor.region.clone());
-        let Some(own) = region.peer_on(self.config.store_id).copied() else {
+        let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
             return Err(Error::Raft {
                 region: region.id,
                 error: raft::Error::State("the snapshot is for another store"),
             });
         };
-        let (region_id, applied) = (region.id, descriptor.applied);
-        let rng = self.rng.fork();
-        let mut peer =
-            Peer::new(&self.config, self.log.clone(), own.id, region.clone(), applied, rng)?;
-        peer.installing = Some(Box::new(descriptor.clone()));
-        self.ranges.insert(region.range.start.clone(), region_id);
-        self.begin(peer);
-        self.out.push(Output::Install { peer_id: own.id, descriptor });
+        self.regions.reserve_installing(&region);
+        let peer = self.create_peer(own.id, region, descriptor.applied)?;
+        peer.lifecycle.start_install(Box::new(descriptor.clone()));
+        self.cx.out.push(Output::Install { peer_id: own.id, descriptor });
         Ok(())
     }
 
     /// Logs of which the engine knows nothing. Those that stand where no split puts one come first: the others' keys are
     /// compared with theirs. (Of two that a split may have made, the one with the smaller id is the older.)
     fn open_orphans(&mut self, snapshots: &Snapshots) -> Result<()> {
-        let stands_first =
-            |id: &u64| self.log.bounds(*id).is_some_and(|bounds| bounds.base_index == FIRST_INDEX);
+        let stands_first = |id: &u64| {
+            self.cx.log.bounds(*id).is_some_and(|bounds| bounds.base_index == FIRST_INDEX)
+        };
         let (first, later): (Vec<u64>, Vec<u64>) =
-            self.log.regions().into_iter().partition(stands_first);
+            self.cx.log.regions().into_iter().partition(stands_first);
         for id in later.into_iter().chain(first) {
             let region_id = RegionId(id);
-            if self.peers.contains_key(&region_id) || self.destroying.contains_key(&region_id) {
+            if self.cx.peers.contains_key(&region_id)
+                || self.regions.destroying(region_id).is_some()
+            {
                 continue;
             }
             // One that begins at the beginning has nothing but the votes of a peer that never had data.
-            let Some(bounds) = self.log.bounds(id) else { continue };
+            let Some(bounds) = self.cx.log.bounds(id) else { continue };
             let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
             if let Some(descriptor) = snapshots.find_received(region_id, stands)? {
-                if self.overlaps(&descriptor.region.range, region_id) {
+                if self.regions.overlaps(&descriptor.region.range, region_id) {
                     sometimes!(
                         "store: a log is a split's that the engine has lost, not a snapshot's"
                     );

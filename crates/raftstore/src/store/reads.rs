@@ -1,18 +1,28 @@
-//! Reads of transactions at followers: their leader hears of the timestamp before it answers.
+//! The store's part in reads: holding follower reads at the leader, and validating a read against its engine snapshot.
 //!
-//! Some transactions choose their commit timestamps by themselves, above every read that the leader of their keys knows of.
-//! So a follower that reads for transactions says at which timestamp, with its request for a read index. The leader holds
-//! the request until its owner has noted that, and nobody is left who has begun to commit at or below it
-//! ([`Output::ReadAt`]). Only then it goes to the Raft core, whose answer covers what was under way.
+//! Async-commit and one-phase transactions choose a commit timestamp above every read that the leader knows of. A follower
+//! therefore sends its read timestamp with its ReadIndex request. The leader holds the request until the driver has raised
+//! `max_ts` and no commit at or below the timestamp is in flight ([`Output::ReadAt`]). Only then does Raft get the request,
+//! so the read index covers those commits.
 
-use types::{TimeStamp, limits, marks::mutant};
+use std::collections::VecDeque;
 
-use super::{Output, Store};
-use crate::{error::Result, message::StoreMessage};
+use engine::Snapshot as EngineSnapshot;
+use types::{
+    Region, RegionError, RegionId, TimeStamp, limits,
+    marks::{mutant, sometimes},
+};
+
+use super::{Context, Output};
+use crate::{
+    error::{Error, Result},
+    message::StoreMessage,
+    state::{self, PeerState, RegionState},
+};
 
 /// A follower's request for a read index.
 #[derive(Debug)]
-pub(super) struct HeldRead {
+struct HeldRead {
     number: u64,
     /// The tick at which it came.
     since: u64,
@@ -20,40 +30,80 @@ pub(super) struct HeldRead {
     ts: TimeStamp,
 }
 
-impl<A> Store<A> {
-    /// A follower wants to read for transactions, up to `ts`: `message` asks the core for a read index.
-    pub(super) fn on_read_at(&mut self, message: StoreMessage, ts: TimeStamp) -> Result<()> {
-        let leads = self.peers.get(&message.region_id).is_some_and(|peer| peer.leads());
+/// The ReadIndex requests that the leaders of this store hold.
+#[derive(Debug, Default)]
+pub(super) struct FollowerReads {
+    held: VecDeque<HeldRead>,
+    last_number: u64,
+}
+
+impl FollowerReads {
+    /// Holds a follower's request to read at `ts`. Returns the message if the peer does not lead.
+    pub(super) fn hold<A>(
+        &mut self,
+        cx: &Context<A>,
+        message: StoreMessage,
+        ts: TimeStamp,
+    ) -> Option<StoreMessage> {
+        let leads = cx.peers.get(&message.region_id).is_some_and(|peer| peer.leads());
         if !leads || mutant!("leader_is_not_told_of_reads") {
-            return self.on_message(message);
+            return Some(message);
         }
-        if limits::HELD_READS_MAX <= self.held_reads.len() {
-            self.held_reads.pop_front();
+        if limits::HELD_READS_MAX <= self.held.len() {
+            self.held.pop_front();
         }
-        self.last_held += 1;
-        let (number, since) = (self.last_held, self.ticks);
-        self.held_reads.push_back(HeldRead { number, since, message, ts });
-        Ok(())
+        self.last_number += 1;
+        self.held.push_back(HeldRead { number: self.last_number, since: cx.ticks, message, ts });
+        None
     }
 
-    /// Asks the owner of those that are held, again and again.
-    pub(super) fn ask_of_reads(&mut self) {
-        // Who has asked gives up after an election timeout.
-        let patience = u64::from(self.config.core.election_ticks);
-        self.held_reads.retain(|held| self.ticks < held.since + patience);
-        for held in &self.held_reads {
-            let Some(peer) = self.peers.get(&held.message.region_id) else { continue };
+    /// Asks the driver about every held request.
+    pub(super) fn poll<A>(&mut self, cx: &mut Context<A>) {
+        // The follower gives up after an election timeout.
+        let timeout = u64::from(cx.config.core.election_ticks);
+        self.held.retain(|held| cx.ticks < held.since + timeout);
+        for held in &self.held {
+            let Some(peer) = cx.peers.get(&held.message.region_id) else { continue };
             let (number, range, ts) = (held.number, peer.region.range.clone(), held.ts);
-            self.out.push(Output::ReadAt { number, range, ts });
+            cx.out.push(Output::ReadAt { number, range, ts });
         }
     }
 
-    /// Nobody commits at or below the timestamp of a request any more.
-    pub(super) fn on_read_noted(&mut self, number: u64) -> Result<()> {
-        let at = self.held_reads.iter().position(|held| held.number == number);
-        match at.and_then(|at| self.held_reads.remove(at)) {
-            Some(held) => self.on_message(held.message),
-            None => Ok(()),
-        }
+    /// Returns the request that the driver has cleared, if it is still held.
+    pub(super) fn release(&mut self, number: u64) -> Option<StoreMessage> {
+        let at = self.held.iter().position(|held| held.number == number)?;
+        self.held.remove(at).map(|held| held.message)
     }
+}
+
+/// The region that a read may look at, in a snapshot of the engine that was taken after [`Output::Read`].
+///
+/// Entries of a later term than the read's must not be shown: their leader may answer reads from what it has applied, which
+/// may be less, as long as nobody has asked it.
+///
+/// # Errors
+/// The region has changed, or is gone, or has a later leader. `Err(Err(_))`: the engine failed.
+pub fn check_read(
+    snapshot: &dyn EngineSnapshot,
+    region_id: RegionId,
+    version: u64,
+    term: u64,
+) -> Result<Region, Result<RegionError, Error>> {
+    let found = state::region_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
+    let is_live =
+        |found: &RegionState| found.state == PeerState::Normal || mutant!("read_of_a_tombstone");
+    let Some(RegionState { region, .. }) = found.filter(is_live) else {
+        sometimes!("store: a read is refused in the snapshot because the peer is gone");
+        return Err(Ok(RegionError::RegionNotFound { region: region_id }));
+    };
+    if region.epoch.version != version && !mutant!("read_without_region_check") {
+        sometimes!("store: a read is refused in the snapshot because of a split");
+        return Err(Ok(RegionError::EpochNotMatch { regions: vec![region] }));
+    }
+    let applied = state::apply_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
+    if applied.is_some_and(|applied| term < applied.term) {
+        sometimes!("store: a read is refused in the snapshot because of a later leader");
+        return Err(Ok(RegionError::NotLeader { region: region_id, leader: None }));
+    }
+    Ok(region)
 }

@@ -1,35 +1,30 @@
-//! Resolved timestamps: up to where replicas have everything that will ever be committed, so that they can show the past
-//! without asking anybody.
+//! Advances resolved timestamps, up to which any replica can serve stale reads.
 //!
-//! Now and then the owner is asked up to where commits are over ([`Output::Resolve`]). It draws a timestamp, and then looks
-//! at the locks that are applied here, which tell who may still commit at or below it. What it finds holds for the regions
-//! that this store leads, if it leads them: a later leader may have acknowledged locks that are not here. So the other
-//! members are asked, in one message for each store, whether they have promised anything to a later leader. If a quorum has
-//! not, then nobody led later before the timestamp was drawn, and everything that is ever committed at or below it lies at or
-//! before what was committed in the log when they were asked. That is true for ever, of every replica that has applied so
-//! much.
+//! The store periodically emits [`Output::Resolve`]. The driver fetches a timestamp and then scans the applied locks, which
+//! show the transactions that may still commit at or below it. The result holds for a region only if this store still leads
+//! it, because a later leader may have acknowledged other locks. So the store asks the other members, in one message per
+//! store, whether they have seen a later term. If a quorum has not, no later leader existed when the timestamp was fetched.
+//! Every commit at or below the timestamp then lies at or before the commit index at the time of the question. This stays
+//! true for any replica that has applied that index.
 //!
-//! No peer is woken, and no clock is asked: regions that sleep are resolved like others, only less often.
+//! The protocol wakes no peer and reads no clock. Hibernated regions take part less often.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{KeyRange, Peer as Member, RegionEpoch, RegionId, StoreId, TimeStamp};
+use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
-use super::{Output, Store};
-use crate::{
-    message::{MessageBody, ResolvedRegion, StoreMessage},
-    peer::Peer,
-};
+use super::{Context, Output, RegionMap};
+use crate::message::{MessageBody, ResolvedRegion};
 
 /// Ticks for which answers are waited for: a store that is away holds nobody up.
-const PATIENCE: u64 = 2;
+const TIMEOUT_TICKS: u64 = 2;
 
 /// Regions that sleep take part in every so many-th round. There may be ten times as many of them as of others.
-const SLEEPERS_EVERY: u64 = 5;
+const HIBERNATED_EVERY: u64 = 5;
 
 /// What is known of rounds that are under way, here and elsewhere.
 #[derive(Debug, Default)]
-pub(super) struct Resolving {
+pub(super) struct Resolver {
     rounds: u64,
     /// What other stores are being asked.
     asked: Option<Round>,
@@ -56,39 +51,45 @@ impl Round {
     }
 }
 
-impl<A> Store<A> {
+impl Resolver {
     /// A tick: has the owner look when it is time.
-    pub(super) fn resolve_some(&mut self) {
-        if let Some(round) = &self.resolving.asked
-            && round.since + PATIENCE <= self.ticks
+    pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, leads_any: bool) {
+        if let Some(round) = &self.asked
+            && round.since + TIMEOUT_TICKS <= cx.ticks
         {
-            self.conclude();
+            self.conclude(cx);
         }
-        let period = self.config.resolve_ticks;
-        if period != 0 && self.ticks.is_multiple_of(period) && !self.reporting.is_empty() {
-            self.out.push(Output::Resolve { since: self.ticks });
+        let period = cx.config.resolve_ticks;
+        if period != 0 && cx.ticks.is_multiple_of(period) && leads_any {
+            cx.out.push(Output::Resolve { since: cx.ticks });
         }
     }
 
     /// The owner has looked, after the tick `since`: commits are over up to `ts`, but in the regions with keys of `held`.
-    pub(super) fn on_resolve(&mut self, since: u64, ts: TimeStamp, held: &[(KeyRange, TimeStamp)]) {
-        self.conclude();
-        self.resolving.rounds += 1;
-        let with_sleepers = self.resolving.rounds.is_multiple_of(SLEEPERS_EVERY);
-        let held = self.held_regions(held);
-        let own = self.config.store_id;
+    pub(super) fn on_resolve<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        led: impl Iterator<Item = RegionId>,
+        since: u64,
+        ts: TimeStamp,
+        held: &BTreeMap<RegionId, TimeStamp>,
+    ) {
+        self.conclude(cx);
+        self.rounds += 1;
+        let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_EVERY);
+        let own = cx.config.store_id;
         let (mut regions, mut claims) = (Vec::new(), BTreeMap::<StoreId, Vec<_>>::new());
-        for (_, region_id) in &self.reporting {
-            let Some(peer) = self.peers.get(region_id) else { continue };
-            let takes_part = with_sleepers || peer.sleeps_under.is_none();
+        for region_id in led {
+            let Some(peer) = cx.peers.get(&region_id) else { continue };
+            let takes_part = with_hibernated || !peer.hibernation.is_hibernated();
             if !takes_part || !peer.has_led_since(since) {
                 continue;
             }
             let resolved = ResolvedRegion {
-                region_id: *region_id,
+                region_id,
                 term: peer.node.term(),
                 index: peer.node.committed(),
-                ts: held.get(region_id).copied().unwrap_or(ts),
+                ts: held.get(&region_id).copied().unwrap_or(ts),
             };
             regions.push((resolved, peer.region.epoch.conf_ver));
             for member in peer.region.peers.iter().filter(|member| member.store_id != own) {
@@ -96,72 +97,66 @@ impl<A> Store<A> {
             }
         }
         let answers = claims.keys().map(|store| (*store, None)).collect();
-        self.resolving.asked = Some(Round { ts, since: self.ticks, regions, answers });
+        self.asked = Some(Round { ts, since: cx.ticks, regions, answers });
         for (store, regions) in claims {
-            self.say_to_store(store, MessageBody::Resolve { ts, regions });
+            cx.send_to_store(store, MessageBody::Resolve { ts, regions });
         }
-        self.conclude_if_answered();
-    }
-
-    /// The regions with keys of these ranges, and up to where each is resolved.
-    fn held_regions(&self, held: &[(KeyRange, TimeStamp)]) -> BTreeMap<RegionId, TimeStamp> {
-        let mut regions = BTreeMap::new();
-        for (range, ts) in held {
-            let before = self.ranges.range(..range.start.clone()).next_back();
-            let after = self.ranges.range(range.start.clone()..);
-            let after = after.take_while(|(start, _)| range.end.is_empty() || **start < range.end);
-            for (_, region_id) in before.into_iter().chain(after) {
-                let peer = self.peers.get(region_id);
-                if peer.is_some_and(|peer| !peer.region.range.intersect(range).is_empty()) {
-                    let until = regions.entry(*region_id).or_insert(*ts);
-                    *until = (*until).min(*ts);
-                }
-            }
-        }
-        regions
+        self.conclude_if_answered(cx);
     }
 
     /// Another store leads these regions, as far as it knows.
-    pub(super) fn on_claims(&mut self, from: StoreId, ts: TimeStamp, claims: Vec<ResolvedRegion>) {
+    pub(super) fn on_claims<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        from: StoreId,
+        ts: TimeStamp,
+        claims: Vec<ResolvedRegion>,
+    ) {
         let mut but = Vec::new();
         for claim in &claims {
-            match self.peers.get_mut(&claim.region_id) {
+            match cx.peers.get_mut(&claim.region_id) {
                 Some(peer) if peer.node.term() <= claim.term => {
                     if peer.node.term() == claim.term {
-                        peer.led_at = self.ticks;
+                        peer.hibernation.confirm_leader(cx.ticks);
                     }
                 }
                 _ => but.push(claim.region_id),
             }
         }
-        self.resolving.claimed.insert(from, (ts, claims));
-        self.say_to_store(from, MessageBody::Agree { ts, but });
+        self.claimed.insert(from, (ts, claims));
+        cx.send_to_store(from, MessageBody::Agree { ts, but });
     }
 
     /// Another store's peers have promised nothing to later leaders, but those of some regions.
-    pub(super) fn on_agreement(&mut self, from: StoreId, ts: TimeStamp, but: Vec<RegionId>) {
-        let round = self.resolving.asked.as_mut().filter(|round| round.ts == ts);
+    pub(super) fn on_agreement<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        from: StoreId,
+        ts: TimeStamp,
+        but: Vec<RegionId>,
+    ) {
+        let round = self.asked.as_mut().filter(|round| round.ts == ts);
         if let Some(answer) = round.and_then(|round| round.answers.get_mut(&from)) {
             *answer = Some(but.into_iter().collect());
-            self.conclude_if_answered();
+            self.conclude_if_answered(cx);
         }
     }
 
-    fn conclude_if_answered(&mut self) {
-        let round = self.resolving.asked.as_ref();
+    fn conclude_if_answered<A>(&mut self, cx: &mut Context<A>) {
+        let round = self.asked.as_ref();
         if round.is_some_and(|round| round.answers.values().all(Option::is_some)) {
-            self.conclude();
+            self.conclude(cx);
         }
     }
 
     /// Ends the round that is under way, with the answers that have come.
-    fn conclude(&mut self) {
-        let Some(round) = self.resolving.asked.take() else { return };
-        let own = self.config.store_id;
+    fn conclude<A>(&mut self, cx: &mut Context<A>) {
+        let Some(round) = self.asked.take() else { return };
+        let own = cx.config.store_id;
         let (mut resolved, mut but) = (Vec::new(), Vec::new());
         for &(region, conf_ver) in &round.regions {
             let region_id = region.region_id;
-            let peer = self.peers.get(&region_id).filter(|peer| {
+            let peer = cx.peers.get(&region_id).filter(|peer| {
                 let agrees = |id| {
                     let member = peer.find(id).map(|member| member.store_id);
                     member.is_some_and(|store| store == own || round.agrees(store, region_id))
@@ -177,55 +172,54 @@ impl<A> Store<A> {
         if !resolved.is_empty() {
             for store in round.answers.into_keys() {
                 let but = but.clone();
-                self.say_to_store(store, MessageBody::Resolved { ts: round.ts, but });
+                cx.send_to_store(store, MessageBody::Resolved { ts: round.ts, but });
             }
-            self.take_resolved(resolved);
+            take_resolved(cx, resolved);
         }
     }
 
     /// A quorum has agreed to what another store has claimed last, but for some regions.
-    pub(super) fn on_resolved(&mut self, from: StoreId, ts: TimeStamp, but: &[RegionId]) {
-        if self.resolving.claimed.get(&from).is_none_or(|(claimed, _)| *claimed != ts) {
+    pub(super) fn on_resolved<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        from: StoreId,
+        ts: TimeStamp,
+        but: &[RegionId],
+    ) {
+        if self.claimed.get(&from).is_none_or(|(claimed, _)| *claimed != ts) {
             return;
         }
-        let (_, mut claims) = self.resolving.claimed.remove(&from).unwrap_or_default();
+        let (_, mut claims) = self.claimed.remove(&from).unwrap_or_default();
         let but: BTreeSet<&RegionId> = but.iter().collect();
         claims.retain(|claim| !but.contains(&claim.region_id));
-        self.take_resolved(claims);
-    }
-
-    fn take_resolved(&mut self, resolved: Vec<ResolvedRegion>) {
-        let mut regions = Vec::with_capacity(resolved.len());
-        for ResolvedRegion { region_id, index, ts, .. } in resolved {
-            let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-            if let Some(ts) = peer.resolved.learn(index, ts, peer.applied.index) {
-                regions.push((region_id, ts));
-            }
-        }
-        if !regions.is_empty() {
-            self.out.push(Output::Resolved { regions });
-        }
-    }
-
-    /// Says something to a store that is of no region.
-    pub(super) fn say_to_store(&mut self, store: StoreId, body: MessageBody) {
-        let member = |store_id| Member { store_id, ..Member::default() };
-        self.out.push(Output::Send(Box::new(StoreMessage {
-            region_id: RegionId(0),
-            from: member(self.config.store_id),
-            to: member(store),
-            epoch: RegionEpoch::default(),
-            body,
-        })));
+        take_resolved(cx, claims);
     }
 }
 
-impl Peer {
-    /// Whether it leads, and has done so since before the tick `since`, with everything of earlier terms applied.
-    fn has_led_since(&self, since: u64) -> bool {
-        self.leads()
-            && !self.is_removed
-            && self.said.leads_in() == Some(self.node.term())
-            && self.led_since < since
+fn take_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {
+    let mut regions = Vec::with_capacity(resolved.len());
+    for ResolvedRegion { region_id, index, ts, .. } in resolved {
+        let Some(peer) = cx.peers.get_mut(&region_id) else { continue };
+        if let Some(ts) = peer.resolved.learn(index, ts, peer.applied.index) {
+            regions.push((region_id, ts));
+        }
     }
+    if !regions.is_empty() {
+        cx.out.push(Output::Resolved { regions });
+    }
+}
+
+/// The regions that overlap the `held` ranges, each with the lowest timestamp of those ranges.
+pub(super) fn held_regions(
+    map: &RegionMap,
+    held: &[(KeyRange, TimeStamp)],
+) -> BTreeMap<RegionId, TimeStamp> {
+    let mut regions = BTreeMap::new();
+    for (range, ts) in held.iter().filter(|(range, _)| !range.is_empty()) {
+        for region_id in map.overlapping(range) {
+            let until = regions.entry(region_id).or_insert(*ts);
+            *until = (*until).min(*ts);
+        }
+    }
+    regions
 }

@@ -1,129 +1,110 @@
-//! Regions that grow: when one is looked at, and what comes of it. Looking itself is a job for somebody who may wait
-//! (`split_check.rs`); ids for new regions come from the scheduler.
+//! Schedules split checks for regions that have grown, and requests a split when a check finds split keys.
+//!
+//! The check itself scans the engine, so it runs as a background job (`split_check.rs`).
+
+use std::collections::BTreeSet;
 
 use types::{Bytes, KeyRange, Region, RegionEpoch, RegionId};
 
-use super::{Output, Store};
+use super::{Context, Output};
 use crate::{
-    apply::Written,
-    split_check::{SplitAim, SplitCheck, SplitJob, SplitLimits},
+    config::StoreConfig,
+    peer::Peer,
+    split_check::{SplitAim, SplitCheck, SplitJob},
 };
 
-/// A region is looked at again when it may have grown by this share of what it should have.
-const GROWTH_SHARE: u64 = 8;
-
-/// What is known of a region's size.
+/// The split checks of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Extent {
-    /// Bytes of keys and values; 0: not known.
-    pub(crate) size: u64,
-    /// Keys; 0: not known.
-    pub(crate) keys: u64,
-    /// What was written since it was looked at.
-    written: Written,
-    /// Whether it was looked at, and is not to be cut.
-    is_known: bool,
-    /// Somebody looks at it, for this.
-    looked_for: Option<SplitAim>,
-    /// Somebody wants it cut into halves.
-    wants_half: bool,
+pub(super) struct SplitChecker {
+    /// Regions that join the queue at the next check interval.
+    grown: BTreeSet<RegionId>,
+    /// Regions that wait for a job.
+    to_check: BTreeSet<RegionId>,
+    /// The number of running jobs.
+    checking: usize,
 }
 
-impl Extent {
-    /// So much was written.
-    pub(crate) fn grow(&mut self, written: Written) {
-        self.written += written;
+impl SplitChecker {
+    /// Marks a leader for the next check interval if its region may be too large.
+    pub(super) fn note_if_due(&mut self, config: &StoreConfig, peer: &Peer) {
+        if peer.leads() && peer.size.is_due(&config.split) {
+            self.grown.insert(peer.region_id());
+        }
     }
 
-    /// Whether the region may have grown too much.
-    pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
-        !self.is_known
-            || limits.split_bytes / GROWTH_SHARE <= self.written.bytes
-            || limits.split_keys / GROWTH_SHARE <= self.written.keys
-    }
-
-    /// The region has other keys now.
-    pub(crate) fn forget(&mut self) {
-        let Extent { looked_for, .. } = *self;
-        *self = Extent { looked_for, ..Extent::default() };
-    }
-}
-
-impl<A> Store<A> {
-    /// Has the regions looked at that have grown, as far as there are hands.
-    pub(super) fn check_grown(&mut self) {
-        self.to_check.append(&mut self.grown);
-        self.check_next();
+    /// Queues the marked regions once per check interval.
+    pub(super) fn tick<A>(&mut self, cx: &mut Context<A>) {
+        if cx.ticks.checked_rem(cx.config.split_check_ticks.into()) == Some(0) {
+            self.to_check.append(&mut self.grown);
+            self.check_next(cx);
+        }
     }
 
     /// Somebody wants a region cut into halves.
-    pub(super) fn split_half(&mut self, region_id: RegionId) {
-        let Some(peer) = self.peers.get_mut(&region_id) else { return };
-        peer.extent.wants_half = true;
+    pub(super) fn split_half<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
+        let Some(peer) = cx.peers.get_mut(&region_id) else { return };
+        peer.size.wants_half = true;
         self.to_check.insert(region_id);
-        self.check_next();
+        self.check_next(cx);
     }
 
-    fn check_next(&mut self) {
+    fn check_next<A>(&mut self, cx: &mut Context<A>) {
         let mut rest = std::mem::take(&mut self.to_check);
-        while self.checking < self.config.split_checks_max
+        while self.checking < cx.config.split_checks_max
             && let Some(region_id) = rest.pop_first()
         {
-            let Some(peer) = self.peers.get_mut(&region_id) else { continue };
-            // Who leads next looks at it.
-            if !peer.leads() || peer.extent.looked_for.is_some() {
+            // If the peer has lost the leadership, the new leader checks the region.
+            let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.leads()) else {
                 continue;
-            }
-            let aim = match std::mem::take(&mut peer.extent.wants_half) {
-                true => SplitAim::Half,
-                false if peer.extent.is_due(&self.config.split) => {
-                    peer.extent.written = Written::default();
-                    SplitAim::Limits
-                }
-                false => continue,
             };
-            peer.extent.looked_for = Some(aim);
+            let Some(aim) = peer.size.start_check(&cx.config.split) else { continue };
             self.checking += 1;
             let (epoch, range) = (peer.region.epoch, peer.region.range.clone());
-            self.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, aim }));
+            cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, aim }));
         }
         self.to_check.append(&mut rest);
     }
 
     /// Somebody has looked at a region.
-    pub(super) fn on_split_checked(
+    pub(super) fn on_split_checked<A>(
         &mut self,
+        cx: &mut Context<A>,
         region_id: RegionId,
         epoch: RegionEpoch,
         found: SplitCheck,
     ) {
         self.checking = self.checking.saturating_sub(1);
-        self.take_split_check(region_id, epoch, found);
-        self.check_next();
+        self.record(cx, region_id, epoch.version, found);
+        self.check_next(cx);
     }
 
-    fn take_split_check(&mut self, region_id: RegionId, epoch: RegionEpoch, found: SplitCheck) {
-        let Some(peer) = self.peers.get_mut(&region_id) else { return };
-        let looked_for = peer.extent.looked_for.take();
-        if peer.extent.wants_half {
+    fn record<A>(
+        &mut self,
+        cx: &mut Context<A>,
+        region_id: RegionId,
+        version: u64,
+        found: SplitCheck,
+    ) {
+        let Some(peer) = cx.peers.get_mut(&region_id) else { return };
+        let aim = peer.size.finish_check();
+        if peer.size.wants_half {
             self.to_check.insert(region_id);
         }
-        if epoch.version != peer.region.epoch.version {
+        if version != peer.region.epoch.version {
             self.grown.insert(region_id);
             return;
         }
-        let SplitCheck { size, keys, split_keys } = found;
-        if looked_for == Some(SplitAim::Limits) {
-            (peer.extent.size, peer.extent.keys) = (size, keys);
-            peer.extent.is_known = split_keys.is_empty();
-            if !peer.extent.is_known {
+        if aim == Some(SplitAim::Limits) {
+            peer.size.record(&found);
+            if !found.split_keys.is_empty() {
                 // It is looked at again until it is cut: the scheduler may have no ids now.
                 self.grown.insert(region_id);
             }
         }
+        let split_keys = found.split_keys;
         if peer.leads() && !split_keys.is_empty() && are_inside(&peer.region.range, &split_keys) {
             let region = Region::clone(&peer.region);
-            self.out.push(Output::AskSplit { region, keys: split_keys });
+            cx.out.push(Output::AskSplit { region, keys: split_keys });
         }
     }
 }

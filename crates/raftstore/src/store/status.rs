@@ -1,4 +1,4 @@
-//! What a store can be asked, by tests and by people.
+//! Read-only inspection of a store, for tests, the simulator and diagnostics.
 
 use types::{PeerId, Region, RegionId};
 
@@ -8,7 +8,7 @@ use crate::{peer::Peer, state::ApplyState};
 impl<A> Store<A> {
     /// The regions of this store, as far as they are initialised, in the order of their ids.
     pub fn regions(&self) -> impl Iterator<Item = &Region> {
-        self.in_order().filter(|peer| peer.is_initialised()).map(|peer| &*peer.region)
+        self.in_order().filter(|peer| peer.lifecycle.is_initialized()).map(|peer| &*peer.region)
     }
 
     /// All peers of this store, those too that know nothing of their region yet, in the order of their regions' ids.
@@ -17,7 +17,7 @@ impl<A> Store<A> {
     }
 
     fn in_order(&self) -> impl Iterator<Item = &Peer> {
-        let mut peers: Vec<&Peer> = self.peers.values().map(|peer| &**peer).collect();
+        let mut peers: Vec<&Peer> = self.cx.peers.values().map(|peer| &**peer).collect();
         peers.sort_unstable_by_key(|peer| peer.region_id());
         peers.into_iter()
     }
@@ -46,20 +46,25 @@ impl<A> Store<A> {
                 status.committed,
                 status.applied,
                 peer.applied.index,
-                if peer.installing.is_some() { " installing" } else { "" },
-                if peer.is_removed { " removed" } else { "" },
+                if peer.lifecycle.installing().is_some() { " installing" } else { "" },
+                if peer.lifecycle.is_removed() { " removed" } else { "" },
             )
         })
     }
 
+    /// The number of hibernated regions.
+    pub fn sleeping(&self) -> usize {
+        self.hibernator.count()
+    }
+
     /// What the Raft core of a region believes.
     pub fn raft_status(&self, region: RegionId) -> Option<raft::Status> {
-        self.peers.get(&region).map(|peer| peer.node.status())
+        self.cx.peers.get(&region).map(|peer| peer.node.status())
     }
 
     /// How far a region is applied here.
     pub fn applied(&self, region: RegionId) -> Option<ApplyState> {
-        self.peers.get(&region).map(|peer| peer.applied)
+        self.cx.peers.get(&region).map(|peer| peer.applied)
     }
 
     /// The invariant of ranges: what is initialised here never overlaps.

@@ -313,7 +313,11 @@ impl Cluster {
         };
         let (first, last) = (key.clone(), key.clone());
         let command = command(std::slice::from_ref(change));
-        self.request(to, region, RequestKind::Write { first, last, command })
+        self.request(
+            to,
+            region,
+            RequestKind::Write { first, last, command, term: None, is_urgent: false },
+        )
     }
 
     /// Asks a store to put a pair.

@@ -240,6 +240,8 @@ impl Cluster {
             first: bytes.clone(),
             last: bytes.clone(),
             command: command(&[put(key, value)]),
+            term: None,
+            is_urgent: false,
         });
     }
 

@@ -591,7 +591,13 @@ fn a_store_without_space_takes_nothing_that_needs_more() {
     let key = types::Bytes::from_static(b"b");
     let delete = types::Modify::Delete { cf: types::Cf::Default, key: key.clone() };
     let delete = command(&[delete]);
-    let free = RequestKind::Free { first: key.clone(), last: key, command: delete };
+    let free = RequestKind::Write {
+        first: key.clone(),
+        last: key,
+        command: delete,
+        term: None,
+        is_urgent: true,
+    };
     let token = cluster.request(leader, &region, free);
     cluster.until(20, "it is deleted", |cluster| cluster.fates.contains_key(&token));
     assert!(matches!(cluster.fates[&token], Fate::Written(_)));
@@ -601,7 +607,13 @@ fn a_store_without_space_takes_nothing_that_needs_more() {
     for (room, frees) in cases {
         set_room(&mut cluster, leader, room);
         let (key, command) = (types::Bytes::from_static(b"b"), command(&[]));
-        let kind = RequestKind::WriteIn { term, frees, first: key.clone(), last: key, command };
+        let kind = RequestKind::Write {
+            term: Some(term),
+            is_urgent: frees,
+            first: key.clone(),
+            last: key,
+            command,
+        };
         let token = cluster.request(leader, &region, kind);
         cluster.until(20, "it is answered", |cluster| cluster.fates.contains_key(&token));
         let is_taken = frees && room == DiskRoom::Little;
@@ -694,8 +706,13 @@ fn what_was_decided_in_one_term_is_not_written_in_another() {
         let put =
             types::Modify::Put { cf: types::Cf::Default, key: key.clone(), value: key.clone() };
         let command = command(&[put]);
-        let kind =
-            RequestKind::WriteIn { term, frees: false, first: key.clone(), last: key, command };
+        let kind = RequestKind::Write {
+            term: Some(term),
+            is_urgent: false,
+            first: key.clone(),
+            last: key,
+            command,
+        };
         let token = cluster.request(id, &region, kind);
         cluster.until(20, "it is answered", |cluster| cluster.fates.contains_key(&token));
         cluster.fates[&token].clone()

@@ -1,7 +1,7 @@
 //! Transactional commands from request to answer: latches, a snapshot, the decision, one proposal.
 //!
 //! A command is decided on the leader by looking at what is applied (`txn::commands`), and what it wants to change is
-//! proposed for the term in which the leader had applied it ([`raftstore::store::RequestKind::WriteIn`]). Its latches
+//! proposed for the term in which the leader had applied it ([`raftstore::store::RequestKind::Write`]). Its latches
 //! are held until the proposal is answered, also if the caller has gone: nobody else decides by what is about to change.
 //! So whatever lies before the proposal in the log was seen by the decision.
 

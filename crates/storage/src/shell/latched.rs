@@ -26,9 +26,11 @@ struct Table {
 
 /// Latches that are held, or a place in the queue for them. Given back when the last clone is dropped.
 #[derive(Clone)]
-pub(super) struct Latched(#[expect(dead_code, reason = "held until it is dropped")] Arc<Place>);
+pub(super) struct Latched(
+    #[expect(dead_code, reason = "held until it is dropped")] Arc<LatchGuard>,
+);
 
-struct Place {
+struct LatchGuard {
     id: u64,
     table: LatchTable,
 }
@@ -42,7 +44,7 @@ impl LatchTable {
             let id = table.last;
             (id, table.latches.acquire(id, keys))
         };
-        let latched = Latched(Arc::new(Place { id, table: self.clone() }));
+        let latched = Latched(Arc::new(LatchGuard { id, table: self.clone() }));
         if !has_all {
             poll_fn(|cx| self.table().parking.poll(id, cx)).await;
         }
@@ -55,7 +57,7 @@ impl LatchTable {
     }
 }
 
-impl Drop for Place {
+impl Drop for LatchGuard {
     fn drop(&mut self) {
         let wakers: Vec<Waker> = {
             let mut table = self.table.table();

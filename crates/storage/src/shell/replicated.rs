@@ -225,13 +225,7 @@ impl Replicated {
         let entry = entry::encode(command);
         self.commands.fetch_add(1, Ordering::Relaxed);
         let (first, last) = keys;
-        let kind = match (term, *is_urgent) {
-            (Some(term), frees) => {
-                RequestKind::WriteIn { term, frees, first, last, command: entry }
-            }
-            (None, true) => RequestKind::Free { first, last, command: entry },
-            (None, false) => RequestKind::Write { first, last, command: entry },
-        };
+        let kind = RequestKind::Write { first, last, command: entry, term, is_urgent: *is_urgent };
         self.handle.0.ask(region.id, region.epoch, kind, ticket);
     }
 

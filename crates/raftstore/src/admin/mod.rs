@@ -1,0 +1,22 @@
+//! Commands that change a region rather than its data. Each command has one file with three steps:
+//!
+//! 1. **Propose** runs on the leader's `Peer`. It validates the request and appends an entry.
+//! 2. **Apply** runs in every replica's `Applier`. It changes the engine and returns an `Effect`.
+//! 3. **Post-apply** runs in every replica's `Store`. It updates the peers and the region map from the effect.
+//!
+//! To add a command, encode it in `command.rs` and dispatch its steps from `Store::dispatch`, `Applier::apply_normal` and
+//! `Store::post_apply`. Force leader bypasses Raft, so a local check replaces its propose step.
+
+pub(crate) mod compact_log;
+mod conf_change;
+pub(crate) mod force_leader;
+mod split;
+
+/// The admin commands that a peer proposed last.
+#[derive(Debug, Default)]
+pub(crate) struct ProposedAdmin {
+    /// The index of the last split. The leader holds no lease until it has applied that entry.
+    pub(crate) split_index: u64,
+    /// The index up to which the log is, or will be, compacted.
+    compact_index: u64,
+}

@@ -1,0 +1,266 @@
+//! Split: divides a region at one or more keys. The parent keeps its ID and the keys before the first split key.
+//!
+//! `store/split_checker.rs` decides when to split, and the scheduler allocates the new IDs.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use types::{
+    KeyRange, Peer as Member, PeerId, Region, RegionEpoch, RegionId, TimeStamp,
+    marks::{mutant, sometimes},
+};
+
+use crate::{
+    apply::{AppliedRegion, Applier, Effect, Machine, Outcome, Task},
+    command::{AdminCommand, Payload, SplitChild},
+    error::Result,
+    events::Output,
+    known_ids::is_another,
+    peer::{Peer, resolved::Progress},
+    request::{Admission, Token},
+    state::{self, ApplyState, FIRST_INDEX, PeerState},
+    store::{AfterSync, Store, initial_log},
+};
+
+impl Peer {
+    /// Proposes a split. `used_id` is the result of [`Store::find_used_id`].
+    pub(crate) fn propose_split(
+        &mut self,
+        epoch: RegionEpoch,
+        children: Vec<SplitChild>,
+        used_id: Option<RegionId>,
+        token: Token,
+    ) -> Admission {
+        if let Some(id) = used_id.filter(|_| self.leads() && epoch == self.region.epoch) {
+            sometimes!("store: a split is refused because the id of a new region is in use");
+            let reason = format!("the id {id} of a new region was handed out before");
+            return Err(self.invalid(&reason).into());
+        }
+        self.check_leads_at(epoch)?;
+        if let Some(reason) = split_error(&self.region.range, self.region.peers.len(), &children) {
+            return Err(self.invalid(reason).into());
+        }
+        let command = AdminCommand::Split { children };
+        let result = self.node.propose(Payload::Admin { epoch, command }.encode());
+        if let Ok((index, _)) = result {
+            self.proposed_admin.split_index = index;
+        }
+        self.track_proposal(result, token)
+    }
+}
+
+impl<M: Machine> Applier<M> {
+    /// The region keeps the keys before the first split key; each child begins as a group of its own whose members
+    /// are where those of the region are.
+    pub(crate) fn apply_split(
+        &mut self,
+        known: &mut AppliedRegion,
+        epoch: RegionEpoch,
+        children: &[SplitChild],
+        effects: &mut Vec<Effect>,
+    ) -> Result<Outcome<M::Answer>> {
+        if epoch != known.region.epoch {
+            return Ok(Outcome::EpochNotMatch);
+        }
+        let before = known.region.clone();
+        if let Some(reason) = split_error(&before.range, before.peers.len(), children) {
+            return Ok(Outcome::Refused(reason));
+        }
+        let regions = split_regions(&before, children);
+        let shared: Vec<Arc<Region>> = regions.iter().cloned().map(Arc::new).collect();
+        known.region = shared[0].clone();
+        self.put_region(&shared[0]);
+        let store =
+            before.peers.iter().find(|peer| peer.id == known.peer_id).map(|peer| peer.store_id);
+        let snapshot = self.engine.snapshot()?;
+        for region in &shared[1..] {
+            let Some(own) = store.and_then(|store| region.peer_on(store)) else { continue };
+            if let Some(found) = state::region_state(&*snapshot, region.id)? {
+                // It was here before, and is gone: it would come back without what it has promised. Or another region lives
+                // here under its id, and stays.
+                let is_taken = found.state == PeerState::Normal
+                    && is_another(&found.region, &region.range.start);
+                if is_taken || found.buries(own.id, own.store_id) {
+                    continue;
+                }
+            }
+            self.put_region(region);
+            state::put_apply_state(&mut self.batch, region.id, ApplyState::FIRST);
+            if known.safe_point != TimeStamp::ZERO {
+                state::put_safe_point(&mut self.batch, region.id, known.safe_point);
+            }
+            let child =
+                AppliedRegion::new(region.clone(), own.id, ApplyState::FIRST, known.safe_point);
+            self.regions.insert(region.id, Box::new(child));
+        }
+        effects.push(Effect::Split { regions: shared });
+        Ok(Outcome::Changed(regions))
+    }
+}
+
+impl<A> Store<A> {
+    /// The first of these new regions that can't be new, since this store knows its id.
+    pub(crate) fn find_used_id(&self, children: &[SplitChild]) -> Option<RegionId> {
+        let snapshot = self.cx.engine.snapshot();
+        let is_known = |id: &RegionId| {
+            let is_here = self.cx.peers.contains_key(id) || self.cx.log.bounds(id.0).is_some();
+            // An engine that does not answer stops the store. Until then nothing is split.
+            let found = snapshot.as_ref().map(|snapshot| state::region_state(&**snapshot, *id));
+            is_here || !matches!(found, Ok(Ok(None)))
+        };
+        children.iter().map(|child| child.region_id).find(is_known)
+    }
+
+    /// Creates the children of an applied split. `regions` starts with the parent, whose resolved timestamp they inherit.
+    /// If the parent leads, the children campaign and the store reports the split.
+    pub(crate) fn post_apply_split(
+        &mut self,
+        regions: &[Arc<Region>],
+        leads: bool,
+        resolved_ts: TimeStamp,
+    ) -> Result<()> {
+        for child in &regions[1..] {
+            self.regions.reserve_unsynced(child.range.clone());
+            self.after_sync.push(AfterSync::ReleaseRange(child.range.clone()));
+            self.create_child(child, leads, resolved_ts)?;
+        }
+        if leads {
+            let regions = regions.iter().map(|region| Region::clone(region)).collect();
+            self.cx.out.push(Output::WasSplit { regions });
+        }
+        Ok(())
+    }
+
+    /// Creates this store's peer of a region that a split produced.
+    fn create_child(
+        &mut self,
+        region: &Arc<Region>,
+        campaigns: bool,
+        resolved_ts: TimeStamp,
+    ) -> Result<()> {
+        let store = self.cx.config.store_id;
+        let Some(own) = region.peer_on(store).copied() else { return Ok(()) };
+        let namesake = self.cx.peers.get(&region.id);
+        if namesake.is_some_and(|found| is_another(&found.region, &region.range.start)) {
+            sometimes!("store: a split finds another region under the id of a new one");
+            let ranges = vec![region.range.clone()];
+            self.cx.out.push(Output::Apply(Task::Sweep { ranges }));
+            return Ok(());
+        }
+        if !self.make_way_for_child(region, own)? {
+            return Ok(());
+        }
+        let bounds = self.cx.log.bounds(region.id.0);
+        // After a crash the log may be ahead of the engine.
+        if bounds.is_some_and(|bounds| FIRST_INDEX <= bounds.base_index) {
+            sometimes!("store: a split is applied again after a crash");
+        }
+        if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX)
+            || mutant!("split_resets_log")
+        {
+            self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
+        }
+        let peer = self.create_peer(own.id, region.clone(), ApplyState::FIRST)?;
+        peer.resolved = Progress::since_split(resolved_ts);
+        if campaigns || region.peers.len() == 1 {
+            peer.node.campaign();
+        }
+        let (known, other): (VecDeque<_>, VecDeque<_>) =
+            self.early_votes.drain(..).partition(|message| message.region_id == region.id);
+        self.early_votes = other;
+        for message in known {
+            sometimes!("store: an early message reaches the region that a split has made");
+            self.on_message(message)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a peer that a message created for the child before the split was applied. Returns false, and deletes the
+    /// child's data, if `own` has already been removed from the child.
+    fn make_way_for_child(&mut self, region: &Region, own: Member) -> Result<bool> {
+        // The region was here before the one that it comes from, by a snapshot, and was removed.
+        let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
+            .filter(|found| found.buries(own.id, own.store_id));
+        let mut moved_away = tombstone.is_some();
+        if let Some(found) = self.cx.peers.get_mut(&region.id) {
+            // Who was told of the region before the split was applied here. Its votes stay in the log.
+            sometimes!("store: a split replaces a peer that a message has made");
+            moved_away |= own.id < found.id && !mutant!("split_revives_who_moved_away");
+            found.abort_requests(&mut self.cx.out);
+            self.regions.remove(&found.region);
+            self.hibernator.wake(&mut self.cx, region.id);
+            self.cx.peers.remove(&region.id);
+        }
+        if moved_away {
+            // What the split has made is nobody's. If the region has come back, its peer begins again when that is gone.
+            sometimes!("store: a split finds that its region has moved away");
+            let last = tombstone.map_or_else(|| Region::clone(region), |found| found.region);
+            self.remove_data(
+                Region { range: region.range.clone(), ..last },
+                ApplyState::FIRST,
+                None,
+            );
+        }
+        Ok(!moved_away)
+    }
+}
+
+/// The regions that result from a split, in key order.
+fn split_regions(before: &Region, children: &[SplitChild]) -> Vec<Region> {
+    let version = before.epoch.version + children.len() as u64;
+    let epoch = RegionEpoch { version, ..before.epoch };
+    let ends = children[1..].iter().map(|child| &child.start).chain([&before.range.end]);
+    let mut regions = vec![Region {
+        range: KeyRange::new(before.range.start.clone(), children[0].start.clone()),
+        epoch,
+        ..Region::clone(before)
+    }];
+    for (child, end) in children.iter().zip(ends) {
+        let successor = |(peer, id): (&Member, &PeerId)| Member { id: *id, ..*peer };
+        regions.push(Region {
+            id: child.region_id,
+            range: KeyRange::new(child.start.clone(), end.clone()),
+            epoch,
+            peers: before.peers.iter().zip(&child.peer_ids).map(successor).collect(),
+        });
+    }
+    regions
+}
+
+/// Why a split is impossible in `range`; `None` if it is possible. `peers`: how many the region has.
+fn split_error(range: &KeyRange, peers: usize, children: &[SplitChild]) -> Option<&'static str> {
+    let mut before = &range.start;
+    if children.is_empty() {
+        return Some("a split has at least one key");
+    }
+    for child in children {
+        if child.start <= *before || !range.contains(&child.start) {
+            return Some("split keys ascend, and lie strictly inside of the region");
+        }
+        if child.peer_ids.len() != peers {
+            return Some("a new region has as many peers as the old one");
+        }
+        before = &child.start;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::tests::child;
+
+    #[test]
+    fn impossible_splits_are_refused() {
+        let range = KeyRange::new("a", "z");
+        assert_eq!(split_error(&range, 2, &[child()]), None);
+        for (range, peers, children) in [
+            (KeyRange::new("a", "z"), 2, vec![]),
+            (KeyRange::new("m", "z"), 2, vec![child()]),
+            (KeyRange::new("a", "m"), 2, vec![child()]),
+            (KeyRange::new("a", "z"), 3, vec![child()]),
+            (KeyRange::new("a", "z"), 2, vec![child(), child()]),
+        ] {
+            assert!(split_error(&range, peers, &children).is_some(), "{range:?} {children:?}");
+        }
+    }
+}

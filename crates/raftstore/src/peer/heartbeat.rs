@@ -1,0 +1,70 @@
+//! Builds the region heartbeat that a leader sends to the scheduler.
+
+use types::{PeerId, Region};
+
+use super::Peer;
+use crate::{config::StoreConfig, report::RegionReport};
+
+/// The parts of the last heartbeat whose change triggers a new one.
+#[derive(Debug, Default)]
+pub(super) struct LastHeartbeat {
+    term: u64,
+    pending: Box<[PeerId]>,
+    down: Box<[PeerId]>,
+}
+
+impl Peer {
+    /// Builds a heartbeat and records it as sent.
+    pub(crate) fn heartbeat(&mut self, config: &StoreConfig) -> RegionReport {
+        let pending: Box<[PeerId]> = pending(config, self).collect();
+        let down: Vec<(PeerId, u64)> = down(config, self).collect();
+        let member = |id: PeerId| self.find(id.0);
+        let report = RegionReport {
+            region: Region::clone(&self.region),
+            leader: self.member(),
+            term: self.node.term(),
+            down_peers: down
+                .iter()
+                .filter_map(|(id, ticks)| member(*id).map(|peer| (peer, *ticks)))
+                .collect(),
+            pending_peers: pending.iter().filter_map(|id| member(*id)).collect(),
+            approximate_size: self.size.bytes,
+            approximate_keys: self.size.keys,
+        };
+        let down = down.into_iter().map(|(id, _)| id).collect();
+        self.last_heartbeat = LastHeartbeat { term: report.term, pending, down };
+        report
+    }
+
+    /// Whether the peer has sent a heartbeat in its current term.
+    pub(crate) fn has_reported_term(&self) -> bool {
+        self.last_heartbeat.term == self.node.term()
+    }
+
+    /// Whether the pending or down peers differ from those in the last heartbeat.
+    pub(crate) fn is_heartbeat_stale(&self, config: &StoreConfig) -> bool {
+        let last = &self.last_heartbeat;
+        self.has_reported_term()
+            && (!pending(config, self).eq(last.pending.iter().copied())
+                || !down(config, self).map(|(id, _)| id).eq(last.down.iter().copied()))
+    }
+}
+
+/// The members that the log alone can't bring up to date, or that lack much of it.
+fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = PeerId> + 'a {
+    let (first, last) = (peer.node.first_index(), peer.node.last_index());
+    let far = config.log_gc_entries;
+    let lacks = move |member: &raft::PeerStatus| {
+        member.kind == raft::ProgressKind::Snapshot
+            || member.matched + 1 < first
+            || member.matched.saturating_add(far) < last
+    };
+    peer.node.peers().filter(lacks).map(|member| PeerId(member.id))
+}
+
+/// The members that are silent for long, and for how many ticks.
+fn down<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = (PeerId, u64)> + 'a {
+    let timeout = config.down_ticks;
+    let silent = peer.node.peers().filter(move |member| timeout <= member.silent_ticks);
+    silent.map(|member| (PeerId(member.id), member.silent_ticks))
+}

@@ -1,0 +1,102 @@
+//! The hibernation state of one peer. `store/hibernate.rs` describes the protocol.
+
+use std::mem;
+
+use types::StoreId;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Awake,
+    /// The leader hibernates. This follower will too once it has applied its log.
+    Pending,
+    /// The peer gets no ticks. Its leader is on this store.
+    Hibernated(StoreId),
+}
+
+/// Tracks whether a peer hibernates, and when it can free its buffers.
+#[derive(Debug, Default)]
+pub(crate) struct Hibernation {
+    state: State,
+    /// Ticks without traffic.
+    idle_ticks: u32,
+    /// Whether the peer woke since the last shrink check.
+    has_woken: bool,
+    is_shrink_scheduled: bool,
+    /// The tick at which the peer hibernated, or at which the leader's store last confirmed the peer's term.
+    confirmed_at: u64,
+}
+
+impl Hibernation {
+    pub(crate) fn is_awake(&self) -> bool {
+        self.state == State::Awake
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        self.state == State::Pending
+    }
+
+    pub(crate) fn is_hibernated(&self) -> bool {
+        self.leader_store().is_some()
+    }
+
+    /// The leader's store, if the peer hibernates.
+    pub(crate) fn leader_store(&self) -> Option<StoreId> {
+        if let State::Hibernated(store) = self.state { Some(store) } else { None }
+    }
+
+    pub(crate) fn idle_ticks(&self) -> u32 {
+        self.idle_ticks
+    }
+
+    pub(crate) fn set_idle_ticks(&mut self, ticks: u32) {
+        self.idle_ticks = ticks;
+    }
+
+    pub(crate) fn tick(&mut self) {
+        self.idle_ticks = self.idle_ticks.saturating_add(1);
+    }
+
+    /// Records that the leader hibernates.
+    pub(crate) fn prepare(&mut self) {
+        self.idle_ticks = 0;
+        if self.is_awake() {
+            self.state = State::Pending;
+        }
+    }
+
+    /// Hibernates. Returns whether to free the buffers now, which is the case until the peer wakes.
+    pub(crate) fn hibernate(&mut self, leader_store: StoreId, now: u64) -> bool {
+        (self.state, self.confirmed_at) = (State::Hibernated(leader_store), now);
+        !self.has_woken
+    }
+
+    /// Wakes the peer. Returns the leader's store if the peer was hibernated.
+    pub(crate) fn wake(&mut self) -> Option<StoreId> {
+        let leader_store = self.leader_store();
+        self.has_woken |= leader_store.is_some();
+        (self.state, self.idle_ticks) = (State::Awake, 0);
+        leader_store
+    }
+
+    pub(crate) fn confirm_leader(&mut self, now: u64) {
+        self.confirmed_at = now;
+    }
+
+    pub(crate) fn confirmed_at(&self) -> u64 {
+        self.confirmed_at
+    }
+
+    /// Schedules a shrink check. Returns false if one is already scheduled.
+    pub(crate) fn schedule_shrink(&mut self) -> bool {
+        !mem::replace(&mut self.is_shrink_scheduled, true)
+    }
+
+    /// Runs the scheduled check, if any. Returns whether the peer has hibernated since the previous check.
+    pub(crate) fn check_shrink(&mut self) -> Option<bool> {
+        self.is_shrink_scheduled.then(|| {
+            self.is_shrink_scheduled = mem::take(&mut self.has_woken) || !self.is_hibernated();
+            !self.is_shrink_scheduled
+        })
+    }
+}

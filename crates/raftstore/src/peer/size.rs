@@ -1,0 +1,68 @@
+//! The approximate size of a region, and whether the region is due for a split check.
+
+use std::mem;
+
+use crate::{
+    apply::Written,
+    split_check::{SplitAim, SplitCheck, SplitLimits},
+};
+
+/// A region is looked at again when it may have grown by this share of what it should have.
+const GROWTH_SHARE: u64 = 8;
+
+/// The result of a region's last split check, and the writes since.
+#[derive(Debug, Default)]
+pub(crate) struct ApproximateSize {
+    /// Bytes of keys and values, or 0 if unknown.
+    pub(crate) bytes: u64,
+    /// The number of keys, or 0 if unknown.
+    pub(crate) keys: u64,
+    written: Written,
+    /// Whether the last check found the region within the limits.
+    is_within_limits: bool,
+    /// The check in progress.
+    checking: Option<SplitAim>,
+    /// Whether a request to split the region in half waits for a check.
+    pub(crate) wants_half: bool,
+}
+
+impl ApproximateSize {
+    pub(crate) fn grow(&mut self, written: Written) {
+        self.written += written;
+    }
+
+    /// Whether the region may have outgrown the limits.
+    pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
+        !self.is_within_limits
+            || limits.split_bytes / GROWTH_SHARE <= self.written.bytes
+            || limits.split_keys / GROWTH_SHARE <= self.written.keys
+    }
+
+    /// Discards the estimate after a split or a snapshot.
+    pub(crate) fn reset(&mut self) {
+        *self = ApproximateSize { checking: self.checking, ..ApproximateSize::default() };
+    }
+
+    /// Starts a check if one is needed and none is in progress.
+    pub(crate) fn start_check(&mut self, limits: &SplitLimits) -> Option<SplitAim> {
+        if self.checking.is_some() {
+            return None;
+        }
+        if mem::take(&mut self.wants_half) {
+            self.checking = Some(SplitAim::Half);
+        } else if self.is_due(limits) {
+            (self.checking, self.written) = (Some(SplitAim::Limits), Written::default());
+        }
+        self.checking
+    }
+
+    /// Ends the check in progress and returns its aim.
+    pub(crate) fn finish_check(&mut self) -> Option<SplitAim> {
+        self.checking.take()
+    }
+
+    pub(crate) fn record(&mut self, found: &SplitCheck) {
+        (self.bytes, self.keys) = (found.size, found.keys);
+        self.is_within_limits = found.split_keys.is_empty();
+    }
+}

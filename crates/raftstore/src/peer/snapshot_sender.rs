@@ -1,0 +1,88 @@
+//! The leader's side of snapshots: when a peer generates one, and how long it keeps it.
+
+use raft::ProgressKind;
+
+use super::Peer;
+use crate::{events::Output, snapshot::Descriptor, state::ApplyState};
+
+/// The state of a peer's outgoing snapshot. The snapshot itself is cached in the peer's `LogStorage`.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotSender {
+    is_generating: bool,
+    /// After a failure, the peer generates no snapshot before this tick.
+    retry_at: u64,
+    /// The tick at which a follower last needed the cached snapshot.
+    used_at: u64,
+}
+
+impl SnapshotSender {
+    pub(crate) fn is_generating(&self) -> bool {
+        self.is_generating
+    }
+}
+
+impl Peer {
+    /// Returns whether the store must generate a snapshot because Raft has requested one.
+    pub(crate) fn start_snapshot(&mut self, now: u64) -> bool {
+        let is_wanted = self.node.storage().take_wanted().is_some();
+        let sender = &mut self.snapshot_sender;
+        // A removed peer has a tombstone in place of its region. The next leader generates the snapshot.
+        let starts = is_wanted
+            && !sender.is_generating
+            && !self.lifecycle.is_removed()
+            && sender.retry_at <= now;
+        sender.is_generating |= starts;
+        starts
+    }
+
+    /// Caches a generated snapshot, unless it is already stale. Returns whether Raft can send it.
+    pub(crate) fn finish_snapshot<A>(
+        &mut self,
+        made: Option<Descriptor>,
+        now: u64,
+        backoff: u64,
+        out: &mut Vec<Output<A>>,
+    ) -> bool {
+        let was_generating = std::mem::take(&mut self.snapshot_sender.is_generating);
+        let Some(made) = made.as_ref().filter(|_| was_generating) else {
+            self.snapshot_sender.retry_at = now + backoff;
+            self.delete_snapshot_file(made.map(|made| made.applied), out);
+            return false;
+        };
+        let (own, epoch) = (self.region.epoch, made.region.epoch);
+        let is_usable =
+            own.conf_ver <= epoch.conf_ver && own.version <= epoch.version && self.leads();
+        let storage = self.node.storage();
+        let previous =
+            if is_usable { storage.keep_snapshot(made.to_raft()) } else { storage.drop_snapshot() };
+        // Two snapshots at the same index share a file.
+        self.delete_snapshot_file(previous.filter(|previous| *previous != made.applied), out);
+        if is_usable {
+            self.snapshot_sender.used_at = now;
+            self.node.snapshot_made();
+        } else {
+            self.delete_snapshot_file(Some(made.applied), out);
+        }
+        is_usable
+    }
+
+    /// Drops the cached snapshot if no follower has needed it for `ttl` ticks.
+    pub(crate) fn expire_snapshot<A>(&mut self, now: u64, ttl: u64, out: &mut Vec<Output<A>>) {
+        let is_sending = self.node.peers().any(|member| member.kind == ProgressKind::Snapshot);
+        if self.node.storage().take_used() || is_sending {
+            self.snapshot_sender.used_at = now;
+        }
+        if self.snapshot_sender.used_at + ttl <= now {
+            self.drop_snapshot(out);
+        }
+    }
+
+    /// Drops the cached snapshot and its file.
+    pub(crate) fn drop_snapshot<A>(&self, out: &mut Vec<Output<A>>) {
+        self.delete_snapshot_file(self.node.storage().drop_snapshot(), out);
+    }
+
+    fn delete_snapshot_file<A>(&self, at: Option<ApplyState>, out: &mut Vec<Output<A>>) {
+        out.extend(at.map(|applied| Output::ForgetMade { region_id: self.region_id(), applied }));
+    }
+}

@@ -1,0 +1,46 @@
+//! The state that all components of a store share.
+
+use std::sync::Arc;
+
+use engine::Engine;
+use raft_log::RaftLog;
+use rustc_hash::FxHashMap;
+use types::{Peer as Member, RegionEpoch, RegionId, StoreId};
+
+use super::worklist::Worklist;
+use crate::{
+    config::StoreConfig,
+    events::Output,
+    message::{MessageBody, StoreMessage},
+    peer::Peer,
+};
+
+/// The peers of a store and their environment. A component keeps its own state private and borrows this for each call.
+pub(crate) struct Context<A> {
+    pub(crate) config: StoreConfig,
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) log: RaftLog,
+    /// Boxed, because a peer takes more than a kilobyte and the map has spare slots.
+    pub(crate) peers: FxHashMap<RegionId, Box<Peer>>,
+    /// Peers that may have a Ready.
+    pub(super) dirty: Worklist,
+    /// Peers that get ticks. A peer that hibernates stays in the list until the next tick.
+    pub(super) awake: Worklist,
+    pub(super) ticks: u64,
+    /// The outputs of the current loop iteration.
+    pub(crate) out: Vec<Output<A>>,
+}
+
+impl<A> Context<A> {
+    /// Sends a message that belongs to no region.
+    pub(super) fn send_to_store(&mut self, store: StoreId, body: MessageBody) {
+        let member = |store_id| Member { store_id, ..Member::default() };
+        self.out.push(Output::Send(Box::new(StoreMessage {
+            region_id: RegionId(0),
+            from: member(self.config.store_id),
+            to: member(store),
+            epoch: RegionEpoch::default(),
+            body,
+        })));
+    }
+}

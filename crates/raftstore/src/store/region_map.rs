@@ -1,0 +1,177 @@
+//! Tracks which region owns each key range on this store.
+//!
+//! A range is *owned* by an initialized peer, or *reserved* while it changes hands. A snapshot or an empty region may
+//! only take keys that are neither owned nor reserved by another region.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Unbounded},
+};
+
+use types::{
+    Bytes, KeyRange, Region, RegionId,
+    marks::{mutant, sometimes},
+};
+
+use crate::state::ApplyState;
+
+/// The key ranges of a store's regions, and the reservations on them.
+#[derive(Debug, Default)]
+pub(crate) struct RegionMap {
+    /// The ID and end key of each initialized region, by start key. These ranges never overlap.
+    owned: BTreeMap<Bytes, (RegionId, Bytes)>,
+    /// Snapshots accepted in this loop iteration. Raft may still ignore them.
+    accepted: BTreeMap<RegionId, KeyRange>,
+    /// Snapshots that peers are installing.
+    installing: BTreeMap<RegionId, KeyRange>,
+    /// The ranges and the apply state of each peer whose destruction is not durable yet.
+    destroying: BTreeMap<RegionId, (Vec<KeyRange>, ApplyState)>,
+    /// Ranges whose change of owner is not durable yet. After a crash, the previous owner would replay its log into them.
+    unsynced: Vec<KeyRange>,
+}
+
+impl RegionMap {
+    pub(crate) fn insert(&mut self, region: &Region) {
+        self.owned.insert(region.range.start.clone(), (region.id, region.range.end.clone()));
+    }
+
+    /// Releases the range that a region owns, and that of the snapshot that it is installing.
+    pub(crate) fn remove(&mut self, region: &Region) {
+        self.installing.remove(&region.id);
+        self.disown(region);
+    }
+
+    /// Records that a region's range has changed.
+    pub(crate) fn replace(&mut self, before: &Region, after: &Region) {
+        self.disown(before);
+        self.insert(after);
+    }
+
+    fn disown(&mut self, region: &Region) {
+        if self.starting_at(&region.range.start) == Some(region.id) {
+            self.owned.remove(&region.range.start);
+        }
+    }
+
+    pub(crate) fn starting_at(&self, key: &[u8]) -> Option<RegionId> {
+        self.owned.get(key).map(|(id, _)| *id)
+    }
+
+    /// The regions that start after `key`, or all regions, in key order and with their start keys.
+    pub(crate) fn after(&self, key: Option<&[u8]>) -> impl Iterator<Item = (&Bytes, RegionId)> {
+        let bounds = (key.map_or(Unbounded, Excluded), Unbounded);
+        self.owned.range::<[u8], _>(bounds).map(|(start, (id, _))| (start, *id))
+    }
+
+    /// The regions that own keys in `range`, in descending key order.
+    pub(crate) fn overlapping(&self, range: &KeyRange) -> impl Iterator<Item = RegionId> {
+        let end = if range.end.is_empty() { Unbounded } else { Excluded(&range.end[..]) };
+        let candidates =
+            self.owned.range::<[u8], _>((Unbounded, end)).rev().map(|(_, owner)| owner);
+        candidates.take_while(|(_, end)| end.is_empty() || range.start < *end).map(|(id, _)| *id)
+    }
+
+    /// Whether a region other than `except` owns keys in `range`.
+    pub(crate) fn overlaps(&self, range: &KeyRange, except: RegionId) -> bool {
+        !mutant!("overlap_is_not_checked") && self.overlapping(range).any(|id| id != except)
+    }
+
+    /// The ranges that no region owns.
+    pub(crate) fn gaps(&self) -> Vec<KeyRange> {
+        let mut gaps = Vec::new();
+        let mut from = Some(Bytes::new());
+        for (start, (_, end)) in &self.owned {
+            gaps.extend(
+                from.filter(|from| from < start).map(|from| KeyRange::new(from, start.clone())),
+            );
+            from = Some(end.clone()).filter(|end| !end.is_empty());
+        }
+        gaps.extend(from.map(|from| KeyRange::new(from, Bytes::new())));
+        gaps
+    }
+
+    /// Whether a crash could bring back a previous owner of keys in `range`.
+    pub(crate) fn is_reserved(&self, range: &KeyRange) -> bool {
+        let destroying = self.destroying.values().flat_map(|(ranges, _)| ranges);
+        destroying.chain(&self.unsynced).any(|other| intersects(other, range))
+    }
+
+    /// Reserves `range` for a received snapshot until the end of the loop iteration. Fails if the range is taken, or if
+    /// `limit` snapshots are already incoming.
+    pub(crate) fn try_reserve_snapshot(
+        &mut self,
+        id: RegionId,
+        range: &KeyRange,
+        limit: usize,
+    ) -> bool {
+        if limit <= self.installing.len() + self.accepted.len() {
+            return false;
+        }
+        let mut incoming = self.installing.iter().chain(&self.accepted);
+        let is_incoming = incoming.any(|(other, keys)| *other == id || intersects(keys, range));
+        let is_owned = self.overlaps(range, id);
+        if is_owned {
+            sometimes!("store: a snapshot is refused because its keys are another region's");
+        }
+        let is_reserved = self.is_reserved(range)
+            && !mutant!("overlap_is_not_checked")
+            && !mutant!("snapshot_before_its_range_is_settled");
+        if is_reserved {
+            sometimes!("store: a snapshot is refused because who had its keys may come back");
+        }
+        let is_free = !is_incoming && !is_owned && !is_reserved;
+        if is_free {
+            self.accepted.insert(id, range.clone());
+        }
+        is_free
+    }
+
+    pub(crate) fn release_accepted(&mut self) {
+        self.accepted.clear();
+    }
+
+    pub(crate) fn reserve_installing(&mut self, region: &Region) {
+        self.installing.insert(region.id, region.range.clone());
+    }
+
+    pub(crate) fn release_installing(&mut self, id: RegionId) {
+        self.installing.remove(&id);
+    }
+
+    pub(crate) fn reserve_destroying(
+        &mut self,
+        id: RegionId,
+        ranges: Vec<KeyRange>,
+        applied: ApplyState,
+    ) {
+        self.destroying.insert(id, (ranges, applied));
+    }
+
+    /// The last apply state of the region's peer, if that peer is being destroyed.
+    pub(crate) fn destroying(&self, id: RegionId) -> Option<ApplyState> {
+        self.destroying.get(&id).map(|(_, applied)| *applied)
+    }
+
+    pub(crate) fn release_destroying(&mut self, id: RegionId) {
+        self.destroying.remove(&id);
+    }
+
+    pub(crate) fn reserve_unsynced(&mut self, range: KeyRange) {
+        self.unsynced.push(range);
+    }
+
+    /// Releases one reservation of exactly this range.
+    pub(crate) fn release_unsynced(&mut self, range: &KeyRange) {
+        if let Some(at) = self.unsynced.iter().position(|other| other == range) {
+            self.unsynced.swap_remove(at);
+        }
+    }
+
+    pub(crate) fn release_unsynced_overlapping(&mut self, range: &KeyRange) {
+        self.unsynced.retain(|other| !intersects(other, range));
+    }
+}
+
+fn intersects(one: &KeyRange, other: &KeyRange) -> bool {
+    !one.intersect(other).is_empty()
+}
