@@ -1,497 +1,371 @@
-//! Chaos for a cluster of real processes: three stores and one or three schedulers, under load, while everything happens to
-//! them.
+//! A cluster of real processes: schedulers and stores, each with its folder, log and ports, over all starts.
 //!
-//! | file | what |
-//! |---|---|
-//! | `cluster.rs` | a run: start, load, nemeses, judgement |
-//! | `processes.rs` | the nodes, their ports, folders and logs |
-//! | `network.rs` | proxies between the nodes, which cut and slow links |
-//! | `disks.rs` | a file system for each store, which loses power and fills up |
-//! | `nemesis.rs` | which faults there are, and the plan of a run |
-//! | `stage.rs` | how each fault is executed |
-//! | `members.rs` | the same for the scheduler's members, and for a store that leaves |
-//! | `load.rs` | clients that write and read raw keys through the client crate |
-//! | `txn_load.rs` | clients that make transactions, through the client crate as well |
-//! | `direct.rs` | readers that ask each store past every route |
-//! | `askers.rs` | askers of each scheduler, past every leader |
-//! | `probe.rs` | how long nothing can be written, and there are no timestamps |
-//! | `history.rs`, `txn_history.rs` | what was done and answered, and the judges |
-//! | `report.rs` | the result |
+//! Ports are chosen once, outside of the range from which the kernel takes the ports of outgoing connections, so that
+//! nobody takes one while its process is down. Everybody dials a node by its advertised address, which belongs to
+//! [`super::network`].
 //!
-//! The cluster is one of API V2, which takes raw and transactional keys side by side. Only the public API is used: the client
-//! crate, and reads of TiKV's own service. The same seed gives the same plan and
-//! the same victims; how threads and processes interleave is up to the machine, so that a failure keeps logs and data.
+//! Invariant: a dropped cluster has no process left.
 
-pub mod askers;
-pub mod direct;
-pub mod disks;
-pub mod history;
-pub mod load;
-mod members;
-pub mod nemesis;
-pub mod network;
-pub mod probe;
-pub mod processes;
-pub mod report;
-pub mod stage;
-pub mod txn_history;
-pub mod txn_load;
-
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
-
-use anyhow::{Context, anyhow, bail};
-use bytes::Bytes;
-use check::{
-    history::{Action, Content as Held},
-    transactions::{Judgement as TxnJudgement, Key, Writer},
-};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep},
+use std::{
+    collections::BTreeSet,
+    fmt,
+    net::TcpListener,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
 };
 
-use self::{
-    askers::Askers,
-    direct::{Direct, RAW, ReadAs, Readers, Regions},
-    disks::Disks,
-    history::Recorder,
-    load::{ClusterLoad, Pace},
-    nemesis::{Nemesis, plan, plan_losses},
-    network::Network,
-    probe::Probe,
-    processes::{Cluster, ClusterLaunch},
-    report::{ClusterReport, Event},
-    stage::{SERVES_WITHIN, Stage},
-    txn_history::TxnRecorder,
-    txn_load::{TxnLoad, fill, look},
-};
+use anyhow::{Context, bail, ensure};
+
 use crate::{
-    dial::{Tinykv, TinykvDial},
-    kv::{Answer, Dial, Kv},
-    load::Ledgers,
-    txns::Look,
+    process::{Process, log_tail},
+    session::{ENDED_WITHIN, READY_WITHIN},
 };
 
-/// How many stores a cluster has.
-const STORES: usize = 3;
+/// Who takes part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    /// The member of the scheduler that is counted so.
+    Scheduler(usize),
+    /// The store that is counted so.
+    Store(usize),
+    /// Everybody else.
+    Client,
+}
 
-/// Clients of the load: each learns by itself where leaders are.
-const CLIENTS: u64 = 3;
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Place::Scheduler(number) => write!(f, "scheduler-{number}"),
+            Place::Store(number) => write!(f, "store-{number}"),
+            Place::Client => f.write_str("client"),
+        }
+    }
+}
 
-/// Tasks of each client that write and read raw keys.
-const TASKS_PER_CLIENT: u16 = 4;
+/// Which program a node runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Version {
+    /// An older version of the product.
+    Older,
+    /// The one that is tried.
+    Newer,
+}
 
-/// Tasks of each client that make transactions.
-const TXN_TASKS_PER_CLIENT: u16 = 4;
-
-/// The readers' numbers in the history; tasks of the load have smaller ones.
-const READERS_FROM: u16 = 1000;
-
-/// The number in the history of who reads at the end.
-const LAST_READER: u16 = 2000;
-
-/// Writers of the probe.
-const PROBES: u64 = 2;
-
-/// Small regions, short logs: splits, compactions and snapshots in a run of minutes. Times of elections are the
-/// product's own.
-const SETTINGS: [&str; 8] = [
-    "storage.api=v2",
-    "coprocessor.region-max-keys=24",
-    "coprocessor.region-split-keys=12",
-    "raftstore.split-region-check-tick-interval=1s",
-    "raftstore.raft-log-gc-count-limit=300",
-    "raftstore.raft-log-gc-tick-interval=1s",
-    "gc.poll-safe-point-interval=2s",
-    "memory.limit=128MiB",
-];
-
-/// What a run is asked for.
+/// How the product is started.
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// The product's executable.
+pub struct ClusterLaunch {
+    /// Its executable.
     pub binary: PathBuf,
-    /// Where folders and logs go.
-    pub dir: PathBuf,
-    /// What happens.
-    pub course: Course,
-    /// No nemesis begins after this time.
-    pub limit: Option<Duration>,
-    /// Decides.
-    pub seed: u64,
-    /// More settings of all nodes, as `KEY=VALUE`.
-    pub settings: Vec<String>,
-    /// An older version of the product: the cluster begins with it, is upgraded, and back, and again.
+    /// That of an older version, with which all nodes begin.
     pub older: Option<PathBuf>,
+    /// Where folders and logs lie.
+    pub dir: PathBuf,
+    /// How many members the scheduler has.
+    pub schedulers: usize,
+    /// How many stores.
+    pub stores: usize,
+    /// Whether there is one more store, which takes the place of one that leaves.
+    pub has_spare: bool,
+    /// Settings of all nodes, as `KEY=VALUE`.
+    pub settings: Vec<String>,
 }
 
-/// What happens to a cluster.
-#[derive(Clone, Debug)]
-pub enum Course {
-    /// Faults of every kind; there is one scheduler.
-    Everything {
-        /// Kills of stores; everything else in proportion.
-        kills: u32,
-        /// Only these nemeses; all if empty.
-        only: Vec<Nemesis>,
-    },
-    /// Of three schedulers the one that leads is lost, again and again; then members come and go. Clients must see no error.
-    Losses {
-        /// How many times.
-        losses: u32,
-        /// The time from one to the next.
-        every: Duration,
-    },
+/// A node: what stays of it over its starts, and its process if it runs.
+#[derive(Debug)]
+pub struct Node {
+    /// Which one it is.
+    pub place: Place,
+    /// Where it listens.
+    pub addr: String,
+    /// What others dial.
+    pub advertised: String,
+    /// What it runs from its next start on.
+    pub version: Version,
+    /// Its data; may be moved before the first start.
+    pub data: PathBuf,
+    /// Whether it is one of the cluster, running or not.
+    pub takes_part: bool,
+    status_addr: String,
+    log: PathBuf,
+    ready_file: PathBuf,
+    process: Option<Process>,
 }
 
-impl Course {
-    fn schedulers(&self) -> usize {
-        match self {
-            Course::Everything { .. } => 1,
-            Course::Losses { .. } => 3,
-        }
-    }
-
-    fn every(&self) -> Duration {
-        match self {
-            Course::Everything { .. } => Duration::ZERO,
-            Course::Losses { every, .. } => *every,
-        }
-    }
+/// The nodes.
+#[derive(Debug)]
+pub struct Cluster {
+    launch: ClusterLaunch,
+    /// The schedulers first, then the stores.
+    nodes: Vec<Node>,
 }
 
-/// Runs it. What goes wrong is in the report. `progress` gets each event after it is over, and how many are planned.
-pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> ClusterReport {
-    let mut report = match options.course {
-        Course::Everything { kills, .. } => ClusterReport::new(options.seed, kills, 0),
-        Course::Losses { losses, .. } => ClusterReport::new(options.seed, 0, losses),
-    };
-    let ledgers = Ledgers::default();
-    let recorder = Recorder::new(ledgers.clone());
-    let begin = Instant::now();
-    let txns = TxnRecorder::new(ledgers.clone());
-    let (last, last_txns) = (BTreeMap::new(), None);
-    let mut run = Run { recorder, txns, ledgers, last, last_txns };
-    let outcome = run.all(&options, &mut report, progress).await;
-    report.seconds = begin.elapsed().as_secs();
-    report.counts = run.recorder.counts();
-    report.txn_counts = run.txns.counts();
-    report.timestamps = run.ledgers.oracle().timestamps();
-    report.ids = run.ledgers.oracle().ids();
-    let judgement = run.recorder.judge(&run.last);
-    let of_txns = run.txns.judge(run.last_txns.as_ref());
-    let mut others: Vec<String> =
-        run.ledgers.model().violations().iter().map(ToString::to_string).collect();
-    if let Err(error) = outcome {
-        others.push(format!("{error:#}"));
-    }
-    if !judgement.violations.is_empty() || !others.is_empty() {
-        let text = format!("{}\n{}", judgement.violations.join("\n"), judgement.written_out);
-        // The violations themselves are in the report.
-        let _ = std::fs::write(options.dir.join("history.txt"), text);
-    }
-    if of_txns != TxnJudgement::default() || !others.is_empty() {
-        let _ = std::fs::write(options.dir.join("transactions.txt"), run.txns.written_out());
-    }
-    report.finish(judgement, &of_txns, &others);
-    report
-}
+/// Ports are taken from here: below those of outgoing connections.
+const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-struct Run {
-    recorder: Recorder,
-    txns: TxnRecorder,
-    ledgers: Ledgers,
-    /// What each raw key held at the end.
-    last: BTreeMap<Bytes, Held>,
-    /// Who wrote last what each transactional key held at the end, and at which timestamp that was.
-    last_txns: Option<(u64, BTreeMap<Key, Writer>)>,
-}
-
-impl Run {
-    async fn all(
-        &mut self,
-        options: &Options,
-        report: &mut ClusterReport,
-        progress: impl Fn(&Event, usize),
-    ) -> anyhow::Result<()> {
-        let mut rng = fastrand::Rng::with_seed(options.seed);
-        let mut settings: Vec<String> = SETTINGS.map(str::to_owned).into();
-        settings.extend_from_slice(&options.settings);
-        let launch = ClusterLaunch {
-            binary: options.binary.clone(),
-            older: options.older.clone(),
-            dir: options.dir.clone(),
-            schedulers: options.course.schedulers(),
-            stores: STORES,
-            has_spare: matches!(options.course, Course::Losses { .. }),
-            settings,
+impl Cluster {
+    /// Chooses ports and makes folders. Nothing runs yet.
+    ///
+    /// # Errors
+    /// There are not enough free ports, or the folder can't be used.
+    pub fn new(launch: ClusterLaunch, rng: &mut fastrand::Rng) -> anyhow::Result<Cluster> {
+        let stores = launch.stores + usize::from(launch.has_spare);
+        let schedulers = (1..=launch.schedulers).map(Place::Scheduler);
+        let places = schedulers.chain((1..=stores).map(Place::Store));
+        let mut taken = BTreeSet::new();
+        let mut port = || -> anyhow::Result<String> {
+            for _ in 0..1000 {
+                let port = rng.u16(PORTS);
+                if taken.insert(port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+                    return Ok(format!("127.0.0.1:{port}"));
+                }
+            }
+            bail!("no free port in {PORTS:?}")
         };
-        let mut cluster = Cluster::new(launch, &mut rng)?;
-        let mut plan = match &options.course {
-            Course::Everything { kills, only } => plan(*kills, only, &mut rng),
-            Course::Losses { losses, .. } => plan_losses(*losses, &mut rng),
-        };
-        if options.older.is_some() {
-            plan.splice(0..0, Nemesis::UPGRADE);
-        }
-        let mut disks = None;
-        if plan.iter().any(|nemesis| nemesis.needs_disks()) {
-            match Disks::create(&mut cluster) {
-                Ok(made) => disks = Some(made),
-                Err(why) => {
-                    let needs = Nemesis::ALL.into_iter().filter(|nemesis| nemesis.needs_disks());
-                    report.skipped = needs.map(|n| format!("{}: {why}", n.name())).collect();
-                    plan.retain(|nemesis| !nemesis.needs_disks());
-                }
-            }
-        }
-        let network = Network::start(&cluster).await?;
-        for place in cluster.places() {
-            cluster.start(place)?;
-            // Before it dials anybody.
-            network.know(&cluster);
-        }
-        cluster.ready().await?;
-
-        let endpoints = cluster.endpoints();
-        let dial = match options.course {
-            Course::Everything { .. } => patient,
-            // No store goes away: what one does not answer at once, it answers.
-            Course::Losses { .. } => TinykvDial::patient,
-        };
-        let clients = dial_all(&endpoints, options.seed, CLIENTS, dial).await?;
-        let probes = dial_all(&endpoints, options.seed, PROBES, impatient).await?;
-        let direct = dial_stores(&cluster, &clients[0]).await?;
-        let regions = Regions::default();
-        replicated(&clients[0], &regions).await?;
-        let mut watch = JoinSet::new();
-        watch.spawn(watch_regions(clients[0].clone(), regions.clone()));
-
-        let probe = Probe::of_writes(&probes);
-        let clock = Probe::of_timestamps(&probes, &self.ledgers);
-        let askers = Askers::start(&cluster, clients[0].cluster_id(), &self.ledgers)?;
-        if !probe.answers_within(SERVES_WITHIN).await {
-            bail!("a new cluster acknowledges no write for {SERVES_WITHIN:?}");
-        }
-        until(async || fill(&clients[0], &self.txns).await.map(Some))
-            .await
-            .context("the first transactions are not committed")?;
-        let begin = Instant::now();
-        let client = clients[0].clone();
-        let mut stage = Stage {
-            cluster,
-            network,
-            disks,
-            probe,
-            clock,
-            askers,
-            client,
-            direct,
-            regions,
-            rng,
-            begin,
-        };
-        let seed = stage.rng.u64(..);
-        let (recorder, ledgers) = (&self.recorder, &self.ledgers);
-        let load =
-            ClusterLoad::start(&clients, TASKS_PER_CLIENT, recorder, ledgers, Pace::CALM, seed);
-        let txn_load = TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, &self.txns, Pace::CALM, seed);
-        let readers = Readers::start(
-            &stage.direct,
-            &stage.regions,
-            recorder,
-            &self.txns,
-            &clients[0],
-            READERS_FROM,
-            seed,
-        );
-
-        let mut outcome = Ok(());
-        let mut next = begin;
-        for nemesis in &plan {
-            if options.limit.is_some_and(|limit| limit < begin.elapsed()) {
-                break;
-            }
-            match stage.rest(next).await {
-                Ok(gap) => report.rested(gap),
-                Err(error) => {
-                    outcome = Err(error);
-                    break;
-                }
-            }
-            next = Instant::now() + options.course.every();
-            match stage.execute(*nemesis).await {
-                Ok(event) => {
-                    progress(&event, plan.len());
-                    report.executed(*nemesis, event);
-                }
-                Err(error) => {
-                    outcome = Err(error.context(format!("{} failed", nemesis.name())));
-                    break;
-                }
-            }
-        }
-        let mut failed = load.stop().await;
-        failed.add(txn_load.stop().await);
-        report.failed(failed);
-        report.direct_reads = readers.stop().await;
-        report.regions = stage.regions.count();
-        if outcome.is_err() {
-            let tails = stage.cluster.log_tails();
-            return outcome.with_context(|| tails);
-        }
-        self.read_everything(&clients[0], &stage, report).await?;
-        // Whatever clients that died have left is ended by this.
-        let last = until(async || look(&clients[0], &self.txns, Look::Batch).await.map(Some)).await;
-        self.last_txns = Some(last.context("cannot read what transactions left")?);
-        for place in stage.cluster.stores() {
-            stage.cluster.stop(place).await?;
-        }
-        for place in stage.cluster.schedulers() {
-            stage.cluster.stop(place).await?;
-        }
-        Ok(())
-    }
-
-    /// Reads every key: from its leader, which is what must be there, and from every replica.
-    async fn read_everything(
-        &mut self,
-        client: &Tinykv,
-        stage: &Stage,
-        report: &mut ClusterReport,
-    ) -> anyhow::Result<()> {
-        for key in self.recorder.keys() {
-            let begun = self.recorder.begin(LAST_READER, &key, Action::Read);
-            let found = client
-                .get(key.clone())
-                .await
-                .map_err(|failure| anyhow!("cannot read at the end: {failure}"))?;
-            if let Some(held) = self.recorder.read(begun, found.as_deref()) {
-                self.last.insert(key.clone(), held);
-            }
-            for store in &stage.direct {
-                self.read_replica(store, &stage.regions, &key).await?;
-                report.replica_reads += 1;
-            }
-        }
-        Ok(())
-    }
-
-    async fn read_replica(
-        &self,
-        store: &Direct,
-        regions: &Regions,
-        key: &Bytes,
-    ) -> anyhow::Result<()> {
-        let begin = Instant::now();
-        loop {
-            let region = regions.of(RAW, key).context("a key without a region")?;
-            let begun = self.recorder.begin(LAST_READER, key, Action::Read);
-            match store.get(&region, key.clone(), ReadAs::Replica, SERVES_WITHIN).await {
-                Ok(found) => {
-                    self.recorder.read(begun, found.as_deref());
-                    return Ok(());
-                }
-                // A split that has just happened, a leader that is just elected.
-                Err(failure) => {
-                    self.recorder.failed(begun, &failure);
-                    if SERVES_WITHIN < begin.elapsed() {
-                        bail!("{} gives no read of a replica at the end: {failure}", store.place);
-                    }
-                }
-            }
-            sleep(LOOK_AGAIN).await;
-        }
-    }
-}
-
-/// How often something is asked for again while it is not there yet.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-
-/// How often the scheduler is asked for its regions.
-const WATCH_EVERY: Duration = Duration::from_millis(250);
-
-/// A client that gives a write up when its store does not answer for seconds.
-fn patient(seed: u64) -> TinykvDial {
-    TinykvDial { seed, timeout: Duration::from_secs(10), attempt: Duration::from_secs(2) }
-}
-
-/// A client that soon tries again: what it can't write at once is not available.
-fn impatient(seed: u64) -> TinykvDial {
-    let soon = Duration::from_millis(250);
-    TinykvDial { seed, timeout: soon, attempt: soon }
-}
-
-async fn dial_all(
-    endpoints: &str,
-    seed: u64,
-    count: u64,
-    dial: fn(u64) -> TinykvDial,
-) -> anyhow::Result<Vec<Tinykv>> {
-    let mut clients = Vec::new();
-    for number in 0..count {
-        let client = dial(seed.wrapping_add(number)).dial(endpoints).await;
-        clients.push(client.map_err(|failure| anyhow!("cannot connect: {failure}"))?);
-    }
-    Ok(clients)
-}
-
-async fn dial_stores(cluster: &Cluster, client: &Tinykv) -> anyhow::Result<Vec<Direct>> {
-    let known = until(async || {
-        let stores = client.stores().await?;
-        Ok((stores.len() == cluster.stores().len()).then_some(stores))
-    })
-    .await
-    .context("the scheduler does not know the stores")?;
-    let mut direct = Vec::new();
-    for place in cluster.stores() {
-        let node = cluster.node(place);
-        let info = known.iter().find(|store| store.address == node.advertised);
-        let info = info.with_context(|| format!("the scheduler does not know {place}"))?;
-        direct.push(Direct::new(place, info.id.0, &node.addr)?);
-    }
-    Ok(direct)
-}
-
-/// Waits until every region has a replica on every store.
-async fn replicated(client: &Tinykv, regions: &Regions) -> anyhow::Result<()> {
-    let found = until(async || {
-        let found = client.regions().await?;
-        let is_done = !found.is_empty()
-            && found.iter().all(|info| {
-                info.region.peers.len() == STORES
-                    && info.leader.is_some()
-                    && info.pending.is_empty()
+        let version = if launch.older.is_some() { Version::Older } else { Version::Newer };
+        let mut nodes = Vec::new();
+        for place in places {
+            let folder = launch.dir.join(place.to_string());
+            std::fs::create_dir_all(&folder)
+                .with_context(|| format!("cannot create {}", folder.display()))?;
+            nodes.push(Node {
+                place,
+                addr: port()?,
+                advertised: port()?,
+                status_addr: port()?,
+                version,
+                data: folder.join("data"),
+                takes_part: place != Place::Store(launch.stores + 1),
+                log: launch.dir.join(format!("{place}.log")),
+                ready_file: folder.join("ready.json"),
+                process: None,
             });
-        Ok(is_done.then_some(found))
-    })
-    .await
-    .context("the regions do not get their replicas")?;
-    regions.set(found.into_iter().map(|info| info.region).collect());
-    Ok(())
-}
-
-async fn watch_regions(client: Tinykv, regions: Regions) {
-    loop {
-        sleep(WATCH_EVERY).await;
-        // Without the scheduler, what was known before is all there is.
-        if let Ok(found) = client.regions().await {
-            regions.set(found.into_iter().map(|info| info.region).collect());
         }
+        Ok(Cluster { launch, nodes })
+    }
+
+    /// All nodes, the schedulers first, one that takes no part included.
+    pub fn nodes(&self) -> &[Node] {
+        &self.nodes
+    }
+
+    /// The places of all that take part.
+    pub fn places(&self) -> Vec<Place> {
+        self.nodes.iter().filter(|node| node.takes_part).map(|node| node.place).collect()
+    }
+
+    /// The stores' places.
+    pub fn stores(&self) -> Vec<Place> {
+        let mut places = self.places();
+        places.retain(|place| matches!(place, Place::Store(_)));
+        places
+    }
+
+    /// The schedulers' places.
+    pub fn schedulers(&self) -> Vec<Place> {
+        let mut places = self.places();
+        places.retain(|place| matches!(place, Place::Scheduler(_)));
+        places
+    }
+
+    /// What clients and stores dial to find the scheduler.
+    pub fn endpoints(&self) -> String {
+        let schedulers = self.schedulers();
+        let urls = schedulers.iter().map(|place| &self.node(*place).advertised[..]);
+        Vec::from_iter(urls).join(",")
+    }
+
+    /// The node at `place`, which is none of the clients.
+    pub fn node(&self, place: Place) -> &Node {
+        self.nodes.iter().find(|node| node.place == place).expect("a node of this cluster")
+    }
+
+    /// Like [`Cluster::node`].
+    pub fn node_mut(&mut self, place: Place) -> &mut Node {
+        self.nodes.iter_mut().find(|node| node.place == place).expect("a node of this cluster")
+    }
+
+    /// Starts a node that is down. It is not ready yet.
+    ///
+    /// # Errors
+    /// The executable or the folder can't be used.
+    pub fn start(&mut self, place: Place) -> anyhow::Result<()> {
+        let schedulers = self.endpoints();
+        let launch = self.launch.clone();
+        let node = self.node_mut(place);
+        let binary = match (node.version, &launch.older) {
+            (Version::Older, Some(older)) => older,
+            _ => &launch.binary,
+        };
+        let mut command = product(binary);
+        command
+            .arg("start")
+            .arg("--data")
+            .arg(&node.data)
+            .arg("--ready-file")
+            .arg(&node.ready_file);
+        match place {
+            Place::Scheduler(_) => {
+                command.args(["--roles", "scheduler", "--scheduler-addr", &node.addr]);
+                command.args(["--advertise-scheduler-addr", &node.advertised]);
+                // Older versions have one, and no such option.
+                if 1 < launch.schedulers {
+                    command.args(["--initial-cluster", &schedulers]);
+                }
+            }
+            _ => {
+                command.args(["--roles", "store", "--endpoints", &schedulers]);
+                command.args(["--addr", &node.addr, "--advertise-addr", &node.advertised]);
+                command.args(["--status-addr", &node.status_addr]);
+            }
+        }
+        for setting in &launch.settings {
+            command.args(["--config", setting]);
+        }
+        node.process = Some(Process::spawn(command, node.ready_file.clone(), node.log.clone())?);
+        Ok(())
+    }
+
+    /// Runs the product's command line against the cluster, and returns what it has printed.
+    ///
+    /// # Errors
+    /// It failed, with what it said.
+    pub fn ask(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut command = product(&self.launch.binary);
+        command.args(["--endpoints", &self.endpoints()]).args(arguments);
+        let output = command.output().context("cannot run the command line")?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{arguments:?}: {}: {said}", output.status);
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Waits until every node that was started is ready. Returns the longest time since a start.
+    ///
+    /// # Errors
+    /// One ended, or was not ready in time.
+    pub async fn ready(&mut self) -> anyhow::Result<Duration> {
+        let mut longest = Duration::ZERO;
+        for node in &mut self.nodes {
+            if let Some(process) = &mut node.process {
+                let (_, took) = process
+                    .ready(READY_WITHIN)
+                    .await
+                    .with_context(|| format!("{} does not come up", node.place))?;
+                longest = longest.max(took);
+            }
+        }
+        Ok(longest)
+    }
+
+    /// SIGKILL to all of `places`, and waits for their end.
+    ///
+    /// # Errors
+    /// One of them is down, or can't be waited for.
+    pub fn kill(&mut self, places: &[Place]) -> anyhow::Result<()> {
+        // All get the signal before the first is waited for.
+        let mut dying = Vec::new();
+        for place in places {
+            let process = self.node_mut(*place).process.take();
+            let process = process.with_context(|| format!("{place} does not run"))?;
+            process.strike()?;
+            dying.push(process);
+        }
+        for process in dying {
+            process.kill()?;
+        }
+        Ok(())
+    }
+
+    /// SIGTERM, and waits for the end in order.
+    ///
+    /// # Errors
+    /// It runs on, or ended otherwise.
+    pub async fn stop(&mut self, place: Place) -> anyhow::Result<()> {
+        let node = self.node_mut(place);
+        let mut process = node.process.take().with_context(|| format!("{place} does not run"))?;
+        process.terminate()?;
+        match process.ended(ENDED_WITHIN).await? {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => {
+                bail!("after SIGTERM {place} ended with {status}\n{}", log_tail(&node.log))
+            }
+            None => bail!("after SIGTERM {place} still runs after {ENDED_WITHIN:?}"),
+        }
+    }
+
+    /// The node's process.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub fn process(&mut self, place: Place) -> anyhow::Result<&mut Process> {
+        self.node_mut(place).process.as_mut().with_context(|| format!("{place} does not run"))
+    }
+
+    /// Whether the node has a process, as far as is known.
+    pub fn runs(&self, place: Place) -> bool {
+        self.node(place).process.is_some()
+    }
+
+    /// Takes note that the node's process has ended.
+    pub fn forget(&mut self, place: Place) {
+        self.node_mut(place).process = None;
+    }
+
+    /// Removes the data of a node that is down: its next start is that of a new machine.
+    ///
+    /// # Errors
+    /// The folder can't be removed.
+    pub fn wipe(&mut self, place: Place) -> anyhow::Result<()> {
+        let data = &self.node(place).data;
+        std::fs::remove_dir_all(data).with_context(|| format!("cannot remove {}", data.display()))
+    }
+
+    /// The process ids of the nodes that run.
+    pub fn ids(&self) -> Vec<(Place, u32)> {
+        self.nodes
+            .iter()
+            .filter_map(|node| Some((node.place, node.process.as_ref()?.id())))
+            .collect()
+    }
+
+    /// Notices nodes that ended by themselves: returns them with what they said last.
+    ///
+    /// # Errors
+    /// A process can't be asked.
+    pub async fn ended_by_themselves(&mut self) -> anyhow::Result<Vec<String>> {
+        let mut ended = Vec::new();
+        for node in &mut self.nodes {
+            let Some(process) = &mut node.process else { continue };
+            if let Some(status) = process.ended(Duration::ZERO).await? {
+                node.process = None;
+                ended.push(format!(
+                    "{} ended by itself: {status}\n{}",
+                    node.place,
+                    log_tail(&node.log)
+                ));
+            }
+        }
+        Ok(ended)
+    }
+
+    /// The ends of all logs.
+    pub fn log_tails(&self) -> String {
+        self.nodes.iter().map(|node| log_tail(&node.log) + "\n").collect()
+    }
+
+    /// Where folders and logs lie.
+    pub fn dir(&self) -> &Path {
+        &self.launch.dir
     }
 }
 
-/// Asks again and again, for as long as a cluster may take to serve.
-async fn until<T>(mut ask: impl AsyncFnMut() -> Answer<Option<T>>) -> anyhow::Result<T> {
-    let begin = Instant::now();
-    let mut last = "not yet".to_owned();
-    while begin.elapsed() < SERVES_WITHIN {
-        match ask().await {
-            Ok(Some(found)) => return Ok(found),
-            Ok(None) => {}
-            Err(failure) => last = failure.to_string(),
+/// The product, without the variables of whoever runs this program.
+fn product(binary: &Path) -> Command {
+    let mut command = Command::new(binary);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("TINYKV_") {
+            command.env_remove(name);
         }
-        sleep(LOOK_AGAIN).await;
     }
-    bail!("after {SERVES_WITHIN:?}: {last}")
+    command
 }
