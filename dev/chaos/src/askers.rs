@@ -16,10 +16,10 @@ use tonic::{
 };
 use types::TimeStamp;
 
-use super::processes::Cluster;
 use crate::{
+    cluster::Cluster,
     kv::{Answer, Failure},
-    load::Ledgers,
+    monitor::Monitor,
 };
 
 /// How often each member is asked.
@@ -38,19 +38,19 @@ pub struct Askers {
 }
 
 impl Askers {
-    /// Asks all schedulers of `cluster`, which has the id `cluster_id`, and holds what they hand out against `ledgers`.
+    /// Asks all schedulers of `cluster`, which has the id `cluster_id`, and holds what they hand out against `monitor`.
     ///
     /// # Errors
     /// An address is none.
-    pub fn start(cluster: &Cluster, cluster_id: u64, ledgers: &Ledgers) -> anyhow::Result<Askers> {
+    pub fn start(cluster: &Cluster, cluster_id: u64, monitor: &Monitor) -> anyhow::Result<Askers> {
         let mut tasks = JoinSet::new();
-        for place in cluster.schedulers() {
-            let addr = &cluster.node(place).addr;
+        for node_id in cluster.schedulers() {
+            let addr = &cluster.node(node_id).addr;
             let channel = Endpoint::try_from(format!("http://{addr}"))?
                 .timeout(ANSWER_TIMEOUT)
                 .connect_lazy();
             let member = Member { client: PdClient::new(channel), cluster_id };
-            tasks.spawn(member.ask_on(ledgers.clone()));
+            tasks.spawn(member.ask_on(monitor.clone()));
         }
         Ok(Askers { _tasks: tasks })
     }
@@ -63,7 +63,7 @@ struct Member {
 }
 
 impl Member {
-    async fn ask_on(self, ledgers: Ledgers) {
+    async fn ask_on(self, monitor: Monitor) {
         let room = Arc::new(tokio::sync::Semaphore::new(UNDER_WAY_MAX));
         let mut under_way = JoinSet::new();
         let mut every = tokio::time::interval(ASK_EVERY);
@@ -71,12 +71,12 @@ impl Member {
             every.tick().await;
             while under_way.try_join_next().is_some() {}
             let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
-            let (member, ledgers) = (self.clone(), ledgers.clone());
+            let (member, monitor) = (self.clone(), monitor.clone());
             under_way.spawn(async move {
                 let _permit = permit;
                 // Most are refused: one member leads.
-                let _ = ledgers.timestamp(member.timestamp()).await;
-                let _ = ledgers.id(member.id()).await;
+                let _ = monitor.timestamp(member.timestamp()).await;
+                let _ = monitor.id(member.id()).await;
             });
         }
     }

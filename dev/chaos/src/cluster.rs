@@ -2,7 +2,7 @@
 //!
 //! Ports are chosen once, outside of the range from which the kernel takes the ports of outgoing connections, so that
 //! nobody takes one while its process is down. Everybody dials a node by its advertised address, which belongs to
-//! [`super::network`].
+//! [`crate::network`].
 //!
 //! Invariant: a dropped cluster has no process left.
 
@@ -17,14 +17,17 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 
-use crate::{
-    process::{Process, log_tail},
-    session::{ENDED_WITHIN, READY_WITHIN},
-};
+use crate::process::{Process, log_tail};
 
-/// Who takes part.
+/// How long a node may take to start.
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+/// How long a node may take to exit after SIGTERM.
+const ENDED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Identifies a node, or the clients as one end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum NodeId {
     /// The member of the scheduler that is counted so.
     Scheduler(usize),
     /// The store that is counted so.
@@ -33,12 +36,12 @@ pub enum Place {
     Client,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Scheduler(number) => write!(f, "scheduler-{number}"),
-            Place::Store(number) => write!(f, "store-{number}"),
-            Place::Client => f.write_str("client"),
+            NodeId::Scheduler(number) => write!(f, "scheduler-{number}"),
+            NodeId::Store(number) => write!(f, "store-{number}"),
+            NodeId::Client => f.write_str("client"),
         }
     }
 }
@@ -61,7 +64,7 @@ pub struct ClusterLaunch {
     pub older: Option<PathBuf>,
     /// Where folders and logs lie.
     pub dir: PathBuf,
-    /// How many members the scheduler has.
+    /// The number of scheduler nodes. With 0, the only store runs the scheduler in its own process, as `tinykv dev`.
     pub schedulers: usize,
     /// How many stores.
     pub stores: usize,
@@ -75,7 +78,7 @@ pub struct ClusterLaunch {
 #[derive(Debug)]
 pub struct Node {
     /// Which one it is.
-    pub place: Place,
+    pub node_id: NodeId,
     /// Where it listens.
     pub addr: String,
     /// What others dial.
@@ -108,14 +111,15 @@ impl Cluster {
     ///
     /// # Errors
     /// There are not enough free ports, or the folder can't be used.
-    pub fn new(launch: ClusterLaunch, rng: &mut fastrand::Rng) -> anyhow::Result<Cluster> {
+    pub fn new(launch: ClusterLaunch) -> anyhow::Result<Cluster> {
         let stores = launch.stores + usize::from(launch.has_spare);
-        let schedulers = (1..=launch.schedulers).map(Place::Scheduler);
-        let places = schedulers.chain((1..=stores).map(Place::Store));
+        let schedulers = (1..=launch.schedulers).map(NodeId::Scheduler);
+        let node_ids = schedulers.chain((1..=stores).map(NodeId::Store));
         let mut taken = BTreeSet::new();
         let mut port = || -> anyhow::Result<String> {
             for _ in 0..1000 {
-                let port = rng.u16(PORTS);
+                // Ports do not depend on the seed, so that runs with equal seeds can overlap.
+                let port = fastrand::u16(PORTS);
                 if taken.insert(port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
                     return Ok(format!("127.0.0.1:{port}"));
                 }
@@ -124,19 +128,19 @@ impl Cluster {
         };
         let version = if launch.older.is_some() { Version::Older } else { Version::Newer };
         let mut nodes = Vec::new();
-        for place in places {
-            let folder = launch.dir.join(place.to_string());
+        for node_id in node_ids {
+            let folder = launch.dir.join(node_id.to_string());
             std::fs::create_dir_all(&folder)
                 .with_context(|| format!("cannot create {}", folder.display()))?;
             nodes.push(Node {
-                place,
+                node_id,
                 addr: port()?,
                 advertised: port()?,
                 status_addr: port()?,
                 version,
                 data: folder.join("data"),
-                takes_part: place != Place::Store(launch.stores + 1),
-                log: launch.dir.join(format!("{place}.log")),
+                takes_part: node_id != NodeId::Store(launch.stores + 1),
+                log: launch.dir.join(format!("{node_id}.log")),
                 ready_file: folder.join("ready.json"),
                 process: None,
             });
@@ -150,62 +154,76 @@ impl Cluster {
     }
 
     /// The places of all that take part.
-    pub fn places(&self) -> Vec<Place> {
-        self.nodes.iter().filter(|node| node.takes_part).map(|node| node.place).collect()
+    pub fn node_ids(&self) -> Vec<NodeId> {
+        self.nodes.iter().filter(|node| node.takes_part).map(|node| node.node_id).collect()
     }
 
     /// The stores' places.
-    pub fn stores(&self) -> Vec<Place> {
-        let mut places = self.places();
-        places.retain(|place| matches!(place, Place::Store(_)));
-        places
+    pub fn stores(&self) -> Vec<NodeId> {
+        let mut node_ids = self.node_ids();
+        node_ids.retain(|node_id| matches!(node_id, NodeId::Store(_)));
+        node_ids
     }
 
     /// The schedulers' places.
-    pub fn schedulers(&self) -> Vec<Place> {
-        let mut places = self.places();
-        places.retain(|place| matches!(place, Place::Scheduler(_)));
-        places
+    pub fn schedulers(&self) -> Vec<NodeId> {
+        let mut node_ids = self.node_ids();
+        node_ids.retain(|node_id| matches!(node_id, NodeId::Scheduler(_)));
+        node_ids
+    }
+
+    /// Whether one process runs both the scheduler and the only store.
+    pub fn is_one_store(&self) -> bool {
+        self.launch.schedulers == 0
     }
 
     /// What clients and stores dial to find the scheduler.
     pub fn endpoints(&self) -> String {
+        if self.is_one_store() {
+            return self.nodes[0].advertised.clone();
+        }
         let schedulers = self.schedulers();
-        let urls = schedulers.iter().map(|place| &self.node(*place).advertised[..]);
+        let urls = schedulers.iter().map(|node_id| &self.node(*node_id).advertised[..]);
         Vec::from_iter(urls).join(",")
     }
 
-    /// The node at `place`, which is none of the clients.
-    pub fn node(&self, place: Place) -> &Node {
-        self.nodes.iter().find(|node| node.place == place).expect("a node of this cluster")
+    /// The node at `node_id`, which is none of the clients.
+    pub fn node(&self, node_id: NodeId) -> &Node {
+        self.nodes.iter().find(|node| node.node_id == node_id).expect("a node of this cluster")
     }
 
     /// Like [`Cluster::node`].
-    pub fn node_mut(&mut self, place: Place) -> &mut Node {
-        self.nodes.iter_mut().find(|node| node.place == place).expect("a node of this cluster")
+    pub fn node_mut(&mut self, node_id: NodeId) -> &mut Node {
+        self.nodes.iter_mut().find(|node| node.node_id == node_id).expect("a node of this cluster")
     }
 
     /// Starts a node that is down. It is not ready yet.
     ///
     /// # Errors
     /// The executable or the folder can't be used.
-    pub fn start(&mut self, place: Place) -> anyhow::Result<()> {
+    pub fn start(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         let schedulers = self.endpoints();
         let launch = self.launch.clone();
-        let node = self.node_mut(place);
+        let node = self.node_mut(node_id);
         let binary = match (node.version, &launch.older) {
             (Version::Older, Some(older)) => older,
             _ => &launch.binary,
         };
         let mut command = product(binary);
         command
-            .arg("start")
+            .arg(if launch.schedulers == 0 { "dev" } else { "start" })
             .arg("--data")
             .arg(&node.data)
             .arg("--ready-file")
             .arg(&node.ready_file);
-        match place {
-            Place::Scheduler(_) => {
+        match node_id {
+            // There is no proxy in this mode, so the scheduler takes the advertised port.
+            _ if launch.schedulers == 0 => {
+                command.args(["--scheduler-addr", &node.advertised]);
+                command.args(["--config", &format!("server.addr={}", node.addr)]);
+                command.args(["--config", &format!("server.status-addr={}", node.status_addr)]);
+            }
+            NodeId::Scheduler(_) => {
                 command.args(["--roles", "scheduler", "--scheduler-addr", &node.addr]);
                 command.args(["--advertise-scheduler-addr", &node.advertised]);
                 // Older versions have one, and no such option.
@@ -250,23 +268,23 @@ impl Cluster {
                 let (_, took) = process
                     .ready(READY_WITHIN)
                     .await
-                    .with_context(|| format!("{} does not come up", node.place))?;
+                    .with_context(|| format!("{} does not come up", node.node_id))?;
                 longest = longest.max(took);
             }
         }
         Ok(longest)
     }
 
-    /// SIGKILL to all of `places`, and waits for their end.
+    /// SIGKILL to all of `node_ids`, and waits for their end.
     ///
     /// # Errors
     /// One of them is down, or can't be waited for.
-    pub fn kill(&mut self, places: &[Place]) -> anyhow::Result<()> {
+    pub fn kill(&mut self, node_ids: &[NodeId]) -> anyhow::Result<()> {
         // All get the signal before the first is waited for.
         let mut dying = Vec::new();
-        for place in places {
-            let process = self.node_mut(*place).process.take();
-            let process = process.with_context(|| format!("{place} does not run"))?;
+        for node_id in node_ids {
+            let process = self.node_mut(*node_id).process.take();
+            let process = process.with_context(|| format!("{node_id} does not run"))?;
             process.strike()?;
             dying.push(process);
         }
@@ -280,16 +298,16 @@ impl Cluster {
     ///
     /// # Errors
     /// It runs on, or ended otherwise.
-    pub async fn stop(&mut self, place: Place) -> anyhow::Result<()> {
-        let node = self.node_mut(place);
-        let mut process = node.process.take().with_context(|| format!("{place} does not run"))?;
+    pub async fn stop(&mut self, node_id: NodeId) -> anyhow::Result<()> {
+        let node = self.node_mut(node_id);
+        let mut process = node.process.take().with_context(|| format!("{node_id} does not run"))?;
         process.terminate()?;
         match process.ended(ENDED_WITHIN).await? {
             Some(status) if status.success() => Ok(()),
             Some(status) => {
-                bail!("after SIGTERM {place} ended with {status}\n{}", log_tail(&node.log))
+                bail!("after SIGTERM {node_id} ended with {status}\n{}", log_tail(&node.log))
             }
-            None => bail!("after SIGTERM {place} still runs after {ENDED_WITHIN:?}"),
+            None => bail!("after SIGTERM {node_id} still runs after {ENDED_WITHIN:?}"),
         }
     }
 
@@ -297,34 +315,34 @@ impl Cluster {
     ///
     /// # Errors
     /// It does not run.
-    pub fn process(&mut self, place: Place) -> anyhow::Result<&mut Process> {
-        self.node_mut(place).process.as_mut().with_context(|| format!("{place} does not run"))
+    pub fn process(&mut self, node_id: NodeId) -> anyhow::Result<&mut Process> {
+        self.node_mut(node_id).process.as_mut().with_context(|| format!("{node_id} does not run"))
     }
 
     /// Whether the node has a process, as far as is known.
-    pub fn runs(&self, place: Place) -> bool {
-        self.node(place).process.is_some()
+    pub fn runs(&self, node_id: NodeId) -> bool {
+        self.node(node_id).process.is_some()
     }
 
     /// Takes note that the node's process has ended.
-    pub fn forget(&mut self, place: Place) {
-        self.node_mut(place).process = None;
+    pub fn forget(&mut self, node_id: NodeId) {
+        self.node_mut(node_id).process = None;
     }
 
     /// Removes the data of a node that is down: its next start is that of a new machine.
     ///
     /// # Errors
     /// The folder can't be removed.
-    pub fn wipe(&mut self, place: Place) -> anyhow::Result<()> {
-        let data = &self.node(place).data;
+    pub fn wipe(&mut self, node_id: NodeId) -> anyhow::Result<()> {
+        let data = &self.node(node_id).data;
         std::fs::remove_dir_all(data).with_context(|| format!("cannot remove {}", data.display()))
     }
 
     /// The process ids of the nodes that run.
-    pub fn ids(&self) -> Vec<(Place, u32)> {
+    pub fn ids(&self) -> Vec<(NodeId, u32)> {
         self.nodes
             .iter()
-            .filter_map(|node| Some((node.place, node.process.as_ref()?.id())))
+            .filter_map(|node| Some((node.node_id, node.process.as_ref()?.id())))
             .collect()
     }
 
@@ -340,7 +358,7 @@ impl Cluster {
                 node.process = None;
                 ended.push(format!(
                     "{} ended by itself: {status}\n{}",
-                    node.place,
+                    node.node_id,
                     log_tail(&node.log)
                 ));
             }

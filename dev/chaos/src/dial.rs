@@ -1,6 +1,6 @@
 //! The calls of chaos on the product: through the client crate, also for ids, which applications do not ask for.
 //!
-//! Writes without an answer are reported, never sent again by the client: the ledger must know of every sending. What
+//! Writes without an answer are reported, never sent again by the client: the history must know of every sending. What
 //! the client calls a failure it must mean: an error that is not "undetermined" counts as certainly without effect, so
 //! that a client or server that says so wrongly is found out.
 
@@ -15,7 +15,7 @@ use proto::pdpb::{AllocIdRequest, UpdateGcSafePointRequest};
 use types::KeyRange;
 
 use crate::{
-    kv::{Answer, Dial, Failure, Kv, Swapped},
+    kv::{Answer, Failure, Kv, Swapped},
     txns::{CommitMode, Locking, Look, Txn, Txns},
 };
 
@@ -38,12 +38,9 @@ impl TinykvDial {
     pub fn patient(seed: u64) -> TinykvDial {
         TinykvDial { seed, timeout: CALL_TIMEOUT, attempt: CALL_TIMEOUT }
     }
-}
 
-impl Dial for TinykvDial {
-    type Kv = Tinykv;
-
-    async fn dial(&self, address: &str) -> Answer<Tinykv> {
+    /// Connects to the schedulers at `address`, a comma-separated list of `host:port`.
+    pub async fn dial(&self, address: &str) -> Answer<Tinykv> {
         let options = Options {
             call: CallOptions {
                 timeout: self.timeout,

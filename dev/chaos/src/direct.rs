@@ -21,13 +21,13 @@ use tokio::{
 use tonic::transport::{Channel, Endpoint};
 use types::{Peer, Region};
 
-use super::{
+use crate::{
+    cluster::NodeId,
     history::Recorder,
+    kv::{Answer, Failure, Kv},
     load::{draw_key, hot_key},
-    processes::Place,
     txn_history::{self, KEYS, TxnRecorder},
 };
-use crate::kv::{Answer, Failure, Kv};
 
 /// How raw keys lie in the cluster, which is one of API V2: it takes both kinds.
 pub const RAW: KeyLayout = KeyLayout::RawV2 { keyspace: DEFAULT_KEYSPACE };
@@ -75,7 +75,7 @@ impl Regions {
 #[derive(Clone, Debug)]
 pub struct Direct {
     /// Which store.
-    pub place: Place,
+    pub node_id: NodeId,
     /// Its id in the cluster.
     pub id: u64,
     client: TikvClient<Channel>,
@@ -86,9 +86,9 @@ impl Direct {
     ///
     /// # Errors
     /// The address is none.
-    pub fn new(place: Place, id: u64, addr: &str) -> anyhow::Result<Direct> {
+    pub fn new(node_id: NodeId, id: u64, addr: &str) -> anyhow::Result<Direct> {
         let channel = Endpoint::try_from(format!("http://{addr}"))?.connect_lazy();
-        Ok(Direct { place, id, client: TikvClient::new(channel) })
+        Ok(Direct { node_id, id, client: TikvClient::new(channel) })
     }
 
     /// Asks this store, and no other, for the raw `key`. Any refusal is [`Failure::Refused`].

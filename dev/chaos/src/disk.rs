@@ -15,6 +15,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use rustix::fs::{FallocateFlags, fallocate};
 
 /// The programs that are needed, and the Debian packages that have them.
 const PROGRAMS: [(&str, &str); 5] = [
@@ -136,6 +137,27 @@ impl Drop for LoopDisk {
         }
         let _ = run(&["losetup", "--detach"], &[&self.device]);
     }
+}
+
+/// Takes all space but `left` bytes.
+///
+/// # Errors
+/// The disk gives another error than that it is full.
+pub fn fill(disk: &LoopDisk, path: &Path, left: u64) -> anyhow::Result<()> {
+    let file = fs::File::create(path)?;
+    let mut taken = 0;
+    // In pieces that become smaller, since what is free is not what a single file gets.
+    for piece in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
+        while left + piece <= disk.free_bytes()? {
+            match fallocate(&file, FallocateFlags::empty(), taken, piece) {
+                Ok(()) => taken += piece,
+                Err(rustix::io::Errno::NOSPC) => break,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    file.sync_all()?;
+    Ok(())
 }
 
 fn run(command: &[&str], paths: &[&Path]) -> anyhow::Result<String> {

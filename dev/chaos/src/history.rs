@@ -19,8 +19,8 @@ use tokio::time::Instant;
 
 use crate::{
     kv::Failure,
-    load::Ledgers,
-    model::{Content, Violation, decode, value_of},
+    monitor::{Monitor, Violation},
+    values::{decode, value_of},
 };
 
 /// How many keys without explanation are written out operation by operation.
@@ -32,6 +32,7 @@ const KEYS_WRITTEN_OUT_MAX: usize = 3;
 pub struct Begun {
     key: Bytes,
     number: usize,
+    power: Power,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +57,21 @@ struct Records {
     last_value: u64,
     keys: BTreeMap<Bytes, Vec<Record>>,
     counts: Counts,
+    power: Power,
+    /// The findings of all checkpoints so far.
+    judgement: Judgement,
+}
+
+/// The state of a single store's disk during a power cut.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Power {
+    /// The disk works.
+    #[default]
+    On,
+    /// The cut is in progress. An fsync may falsely succeed now, so responses are ignored.
+    Failing,
+    /// The cut is complete, and every new fsync fails.
+    Off,
 }
 
 /// How much was done.
@@ -92,13 +108,13 @@ pub struct Recorder {
     records: Arc<Mutex<Records>>,
     begin: Instant,
     /// Takes violations that show at once.
-    ledgers: Ledgers,
+    monitor: Monitor,
 }
 
 impl Recorder {
-    /// An empty history that begins now. Values that nobody wrote are reported to `ledgers`.
-    pub fn new(ledgers: Ledgers) -> Recorder {
-        Recorder { records: Arc::default(), begin: Instant::now(), ledgers }
+    /// An empty history that begins now. Values that nobody wrote are reported to `monitor`.
+    pub fn new(monitor: Monitor) -> Recorder {
+        Recorder { records: Arc::default(), begin: Instant::now(), monitor }
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
@@ -125,13 +141,28 @@ impl Recorder {
         records.counts.operations += 1;
         records.counts.unknown += 1;
         let of_key = records.keys.entry(key.clone()).or_default();
+        let number = of_key.len();
         of_key.push(Record { who, action, begin, state: State::Open });
-        Begun { key: key.clone(), number: of_key.len() - 1 }
+        Begun { key: key.clone(), number, power: records.power }
     }
 
     /// Notes that it was answered, and what the answer says of the content before.
     pub fn answered(&self, begun: Begun, seen: Seen) {
         let mut records = self.records();
+        if records.power != Power::On {
+            let has_written = match records.keys[&begun.key][begun.number].action {
+                Action::Read => false,
+                Action::Put(_) | Action::Delete => true,
+                Action::Swap { expected, .. } => seen == Seen::Was(expected),
+            };
+            if has_written && begun.power == Power::Off {
+                let key = begun.key;
+                self.report(format!(
+                    "a write of {key:?} was sent after the power cut and acknowledged"
+                ));
+            }
+            return;
+        }
         let end = self.moment(&mut records);
         records.counts.unknown -= 1;
         let of_key = records.keys.get_mut(&begun.key).expect("it was begun");
@@ -163,14 +194,7 @@ impl Recorder {
 
     /// The value that these bytes are; `None`, and a violation, if nobody wrote such bytes.
     pub fn held(&self, key: &Bytes, found: Option<&[u8]>) -> Option<Held> {
-        match decode(key, found) {
-            Ok(Content::Absent) => Some(None),
-            Ok(Content::Write(value)) => Some(Some(value)),
-            Err(violation) => {
-                self.ledgers.model().report(violation);
-                None
-            }
-        }
+        decode(key, found).map_err(|violation| self.monitor.report(violation)).ok()
     }
 
     /// The bytes of a value.
@@ -180,7 +204,7 @@ impl Recorder {
 
     /// Takes note of something that is wrong by itself.
     pub fn report(&self, what: String) {
-        self.ledgers.model().report(Violation::Misbehaved(what));
+        self.monitor.report(Violation::Misbehaved(what));
     }
 
     /// How much was done so far.
@@ -193,11 +217,40 @@ impl Recorder {
         self.records().keys.keys().cloned().collect()
     }
 
+    /// Records the progress of a power cut.
+    pub fn set_power(&self, power: Power) {
+        self.records().power = power;
+    }
+
+    /// Whether a write of `key` has an unknown outcome.
+    pub fn has_pending_write(&self, key: &Bytes) -> bool {
+        let is_pending = |r: &Record| matches!(r.state, State::Open) && r.action != Action::Read;
+        self.records().keys.get(key).is_some_and(|records| records.iter().any(is_pending))
+    }
+
+    /// Checks the history so far and restarts it from `last`, the contents read back after a crash of the only store.
+    ///
+    /// A pending write that the crash dropped must not appear later. No operation may be in flight.
+    pub fn checkpoint(&self, last: &BTreeMap<Bytes, Held>) {
+        let judgement = self.judge(last);
+        let mut records = self.records();
+        records.judgement = judgement;
+        let (begin, end) = (self.moment(&mut records), self.moment(&mut records));
+        let state = State::Answered { end, seen: Seen::Nothing };
+        for (key, of_key) in &mut records.keys {
+            let value = last.get(key).copied().flatten();
+            let put =
+                value.map(|value| Record { who: 0, action: Action::Put(value), begin, state });
+            *of_key = Vec::from_iter(put);
+        }
+    }
+
     /// Asks the judges. `last` is what each key was found to hold after everything.
     pub fn judge(&self, last: &BTreeMap<Bytes, Held>) -> Judgement {
         let records = self.records();
-        let mut judgement = Judgement::default();
-        let mut written_out = 0;
+        let mut judgement = records.judgement.clone();
+        let mut written_out =
+            if judgement.written_out.is_empty() { 0 } else { KEYS_WRITTEN_OUT_MAX };
         for (key, of_key) in &records.keys {
             let name = String::from_utf8_lossy(key);
             let history = history(of_key);
@@ -254,7 +307,7 @@ mod tests {
     const KEY: Bytes = Bytes::from_static(b"k");
 
     fn recorder() -> Recorder {
-        Recorder::new(Ledgers::default())
+        Recorder::new(Monitor::default())
     }
 
     fn put(recorder: &Recorder) -> u64 {
@@ -320,11 +373,53 @@ mod tests {
     }
 
     #[test]
+    fn a_write_lost_in_a_crash_is_reported_once_even_if_it_is_overwritten_later() {
+        let recorder = recorder();
+        let old = put(&recorder);
+        put(&recorder);
+        for _ in 0..2 {
+            recorder.checkpoint(&BTreeMap::from([(KEY, Some(old))]));
+        }
+        let new = put(&recorder);
+        assert_eq!(recorder.judge(&BTreeMap::from([(KEY, Some(new))])).lost, 1);
+    }
+
+    #[test]
+    fn a_pending_write_that_a_crash_dropped_must_not_appear_later() {
+        let recorder = recorder();
+        let first = put(&recorder);
+        let pending = recorder.new_value();
+        let _pending = recorder.begin(0, &KEY, Action::Put(pending));
+        assert!(recorder.has_pending_write(&KEY));
+        recorder.checkpoint(&BTreeMap::from([(KEY, Some(first))]));
+        read(&recorder, first);
+        assert!(recorder.judge(&BTreeMap::new()).violations.is_empty());
+        read(&recorder, pending);
+        assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 1);
+    }
+
+    #[test]
+    fn an_acknowledgement_is_ignored_during_a_power_cut_and_is_a_violation_after_it() {
+        let recorder = recorder();
+        let first = put(&recorder);
+        recorder.set_power(Power::Failing);
+        put(&recorder);
+        assert_eq!(recorder.judge(&BTreeMap::from([(KEY, Some(first))])).lost, 0);
+        assert_eq!(recorder.monitor.violations(), []);
+        recorder.set_power(Power::Off);
+        put(&recorder);
+        assert_eq!(
+            (recorder.monitor.violations().len(), recorder.counts().acknowledged_writes),
+            (1, 1)
+        );
+    }
+
+    #[test]
     fn bytes_that_nobody_wrote_are_a_violation() {
-        let ledgers = Ledgers::default();
-        let recorder = Recorder::new(ledgers.clone());
+        let monitor = Monitor::default();
+        let recorder = Recorder::new(monitor.clone());
         let begun = recorder.begin(0, &KEY, Action::Read);
         assert_eq!(recorder.read(begun, Some(b"rubbish")), None);
-        assert_eq!(ledgers.model().violations().len(), 1);
+        assert_eq!(monitor.violations().len(), 1);
     }
 }

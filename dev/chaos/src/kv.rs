@@ -81,15 +81,6 @@ pub trait Kv: Clone + Send + Sync + 'static {
     fn id(&self) -> impl Future<Output = Answer<u64>> + Send;
 }
 
-/// Something that can dial a cluster by the addresses of its scheduler.
-pub trait Dial: Send + Sync {
-    /// What it gives.
-    type Kv: Kv;
-
-    /// Connects to the scheduler at `address`: `host:port`, of several members separated by commas.
-    fn dial(&self, address: &str) -> impl Future<Output = Answer<Self::Kv>> + Send;
-}
-
 #[cfg(test)]
 pub(crate) mod fake {
     //! A key-value store in memory that can be told to break its promises.

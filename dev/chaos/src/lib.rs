@@ -1,35 +1,43 @@
-//! Chaos: the product as a real process, killed, paused, cut from its disk, out of space, and then held to its word.
+//! Injects faults into real tinykv processes under load and checks every response.
 //!
-//! The one idea is a ledger ([`model`]): writers note every write before they send it and every answer when they
-//! get it. After each fault the whole data set is read back and compared: a key may have the value of its last
-//! acknowledged write, or of a write that was sent later and never answered, and no other. Ids and timestamps of the
-//! scheduler are held to theirs in the same way ([`oracle`]).
+//! One harness serves a cluster and a single store. Clients record each operation before they send it and again when they
+//! receive the response. The checkers of the crate `check` then verify these histories. A fault counts only after it was
+//! injected and the nodes serve again, so a run that did nothing does not pass.
 //!
-//! Invariants: a fault is counted only after it has happened, a check only after it has read every key, and the
-//! report of a run that did nothing says so ([`report`]). The checkers are themselves tested with planted losses.
+//! | part | modules |
+//! |---|---|
+//! | a run | [`run`], [`report`] |
+//! | nodes | [`cluster`], [`process`], [`network`], [`disks`], [`disk`] |
+//! | faults | [`nemesis`] plans them; [`stage`], `members` and `one_store` inject them |
+//! | clients | [`kv`], [`txns`], [`dial`], `connect` |
+//! | load | [`load`], [`txn_load`], [`direct`], [`askers`], [`probe`], [`values`] |
+//! | checks | [`history`], [`txn_history`], [`monitor`], [`verify`] |
 //!
-//! What each scenario proves:
-//! - [`kill`]: SIGKILL keeps the kernel's page cache, so this proves recovery, not durability.
-//! - [`power_cut`]: the file system forgets everything that was not synced. This proves durability. Needs root.
-//! - [`pause`]: a process that stood still for seconds goes on without a wrong answer.
-//! - [`cluster`]: three stores and a scheduler stay linearizable and lose nothing whatever happens to some of them.
-//! - [`disk_full`]: a full disk refuses writes with its own error, keeps reads, and costs no acknowledged write.
-//!
-//! Nothing here is linked into the product, and nothing of the product but its client is linked in here.
+//! The harness uses only the product's public API, and the product does not link this crate.
 #![forbid(unsafe_code)]
 
+pub mod askers;
 pub mod cluster;
+mod connect;
 pub mod dial;
+pub mod direct;
 pub mod disk;
-pub mod disk_full;
-pub mod kill;
+pub mod disks;
+pub mod history;
 pub mod kv;
 pub mod load;
-pub mod model;
-pub mod oracle;
-pub mod pause;
-pub mod power_cut;
+mod members;
+pub mod monitor;
+pub mod nemesis;
+pub mod network;
+mod one_store;
+pub mod probe;
 pub mod process;
 pub mod report;
-pub mod session;
+pub mod run;
+pub mod stage;
+pub mod txn_history;
+pub mod txn_load;
 pub mod txns;
+pub mod values;
+pub mod verify;

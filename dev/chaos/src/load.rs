@@ -1,4 +1,4 @@
-//! The load on a cluster: many tasks that write and read the same few keys, and note it all in the history.
+//! The raw load: many tasks that write and read the same few keys, and note it all in the history.
 //!
 //! Few keys are hot, so that operations overlap; the others are many enough to make several regions. Values are unique,
 //! so that a read says which write it saw. Every task belongs to one of several clients, which know of leaders what
@@ -10,10 +10,10 @@ use bytes::Bytes;
 use check::history::{Action, Content as Held, Seen};
 use tokio::{sync::watch, task::JoinSet};
 
-use super::history::Recorder;
 use crate::{
+    history::Recorder,
     kv::{Answer, Failure, Kv},
-    load::{Ledgers, Tally, ask, until_stopped},
+    monitor::Monitor,
 };
 
 /// Keys that most operations go to.
@@ -22,25 +22,42 @@ const HOT_KEYS: u32 = 4;
 /// Keys altogether.
 const KEYS: u32 = 64;
 
-/// How long tasks pause: this sets how much load there is.
+/// The intensity and key distribution of a load.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
-    /// Between two operations, at most.
-    pub think_max: Duration,
-    /// After a failure, in addition.
-    pub after_failure: Duration,
+pub struct Profile {
+    /// The longest pause between two operations.
+    think_max: Duration,
+    /// The additional pause after a failure.
+    after_failure: Duration,
+    /// The pause between requests for an ID and a timestamp.
+    scheduler_interval: Duration,
+    /// Picks the key of an operation.
+    draw_key: fn(&mut fastrand::Rng) -> Bytes,
 }
 
-impl Pace {
-    /// Some hundred operations per second: enough to overlap, and the machine has other work.
-    pub const CALM: Pace =
-        Pace { think_max: Duration::from_millis(24), after_failure: Duration::from_millis(10) };
+impl Profile {
+    /// A few hundred operations per second, which overlap but leave CPU time for a cluster.
+    pub const CALM: Profile = Profile {
+        think_max: Duration::from_millis(24),
+        after_failure: Duration::from_millis(10),
+        scheduler_interval: Duration::from_millis(20),
+        draw_key,
+    };
 
-    /// No pauses, for what answers at once.
-    pub const NONE: Pace = Pace { think_max: Duration::ZERO, after_failure: Duration::ZERO };
+    /// Full speed over more keys, so that every fault of a single store interrupts a write.
+    pub const SATURATING: Profile = Profile {
+        think_max: Duration::ZERO,
+        after_failure: Duration::from_millis(5),
+        scheduler_interval: Duration::from_millis(1),
+        draw_key: |rng| if rng.u32(0..8) == 0 { hot_key(rng) } else { key(rng.u32(0..6 * KEYS)) },
+    };
+
+    /// No pauses, for in-memory fakes.
+    pub const NONE: Profile =
+        Profile { think_max: Duration::ZERO, after_failure: Duration::ZERO, ..Profile::CALM };
 
     /// Pauses after an operation, or until all tasks are told to stop.
-    pub(super) async fn pause(
+    pub(crate) async fn pause(
         &self,
         rng: &mut fastrand::Rng,
         stopped: &mut watch::Receiver<bool>,
@@ -62,12 +79,83 @@ impl Pace {
     }
 }
 
-/// How often the scheduler is asked for an id and a timestamp.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+/// What the tasks of one load met.
+#[derive(Clone, Debug, Default)]
+pub struct Tally {
+    /// Calls whose outcome stayed unknown.
+    pub unanswered: u64,
+    /// Calls that were refused. Conflicts between transactions are none.
+    pub refused: u64,
+    /// The first refusals, for the report.
+    pub refusals: Vec<String>,
+}
+
+/// How many different refusals a tally keeps.
+const REFUSALS_MAX: usize = 3;
+
+impl Tally {
+    /// Adds what another load met.
+    pub fn add(&mut self, other: Tally) {
+        self.unanswered += other.unanswered;
+        self.refused += other.refused;
+        for refusal in other.refusals {
+            self.keep(refusal);
+        }
+    }
+
+    /// Counts a failed call, unless the load was stopped in the meantime.
+    pub(crate) fn take(&mut self, result: Answer<()>, stopped: &watch::Receiver<bool>) {
+        let (count, why) = match result {
+            _ if *stopped.borrow() => return,
+            Ok(()) | Err(Failure::Conflict(_)) => return,
+            Err(Failure::Refused(why)) => (&mut self.refused, why),
+            Err(Failure::Unknown(why)) => (&mut self.unanswered, why),
+        };
+        *count += 1;
+        self.keep(why);
+    }
+
+    fn keep(&mut self, refusal: String) {
+        if self.refusals.len() < REFUSALS_MAX && !self.refusals.contains(&refusal) {
+            self.refusals.push(refusal);
+        }
+    }
+}
+
+/// Waits for `call`, or for the end of the load: then the outcome is unknown.
+async fn until_stopped<T>(
+    stopped: &mut watch::Receiver<bool>,
+    call: impl Future<Output = Answer<T>>,
+) -> Answer<T> {
+    tokio::select! {
+        biased;
+        answer = call => answer,
+        _ = stopped.wait_for(|stopped| *stopped) => Err(Failure::Unknown("the load was stopped".into())),
+    }
+}
+
+/// Requests timestamps and IDs until the load stops.
+async fn poll_scheduler(
+    kv: impl Kv,
+    monitor: Monitor,
+    interval: Duration,
+    mut stopped: watch::Receiver<bool>,
+) -> Tally {
+    let mut tally = Tally::default();
+    while !*stopped.borrow() {
+        let timestamp = until_stopped(&mut stopped, monitor.timestamp(kv.timestamp())).await;
+        let id = until_stopped(&mut stopped, monitor.id(kv.id())).await;
+        for response in [timestamp, id] {
+            tally.take(response.map(drop), &stopped);
+        }
+        let _ = tokio::time::timeout(interval, stopped.wait_for(|stopped| *stopped)).await;
+    }
+    tally
+}
 
 /// The key that is counted `number`. They spread over regions in the order of their numbers.
 pub fn key(number: u32) -> Bytes {
-    format!("chaos/k/{:03}", number % KEYS).into()
+    format!("chaos/k/{:03}", number).into()
 }
 
 /// A hot key, or with probability of a half another one.
@@ -83,21 +171,21 @@ pub fn hot_key(rng: &mut fastrand::Rng) -> Bytes {
 
 /// A running load.
 #[derive(Debug)]
-pub struct ClusterLoad {
+pub struct RawLoad {
     stop: watch::Sender<bool>,
     tasks: JoinSet<Tally>,
 }
 
-impl ClusterLoad {
+impl RawLoad {
     /// Starts `tasks_per_client` tasks for each of `clients`. `seed` decides what they do, not how it interleaves.
     pub fn start<K: Kv>(
         clients: &[K],
         tasks_per_client: u16,
         recorder: &Recorder,
-        ledgers: &Ledgers,
-        pace: Pace,
+        monitor: &Monitor,
+        profile: Profile,
         seed: u64,
-    ) -> ClusterLoad {
+    ) -> RawLoad {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         let mut seeds = fastrand::Rng::with_seed(seed);
@@ -107,7 +195,7 @@ impl ClusterLoad {
                 let task = Task {
                     kv: client.clone(),
                     who,
-                    pace,
+                    profile,
                     recorder: recorder.clone(),
                     rng: seeds.fork(),
                     stopped: stopped.clone(),
@@ -117,9 +205,14 @@ impl ClusterLoad {
             }
         }
         if let Some(client) = clients.first() {
-            tasks.spawn(ask(client.clone(), ledgers.clone(), ASK_EVERY, stopped));
+            tasks.spawn(poll_scheduler(
+                client.clone(),
+                monitor.clone(),
+                profile.scheduler_interval,
+                stopped,
+            ));
         }
-        ClusterLoad { stop, tasks }
+        RawLoad { stop, tasks }
     }
 
     /// Stops it. Operations under way are abandoned and stay open. Returns what failed before.
@@ -136,7 +229,7 @@ impl ClusterLoad {
 struct Task<K> {
     kv: K,
     who: u16,
-    pace: Pace,
+    profile: Profile,
     recorder: Recorder,
     rng: fastrand::Rng,
     stopped: watch::Receiver<bool>,
@@ -146,7 +239,7 @@ impl<K: Kv> Task<K> {
     async fn run(mut self) -> Tally {
         let mut tally = Tally::default();
         while !*self.stopped.borrow() {
-            let key = draw_key(&mut self.rng);
+            let key = (self.profile.draw_key)(&mut self.rng);
             let result = match self.rng.u32(0..100) {
                 0..35 => self.put(key).await,
                 35..45 => self.delete(key).await,
@@ -155,7 +248,7 @@ impl<K: Kv> Task<K> {
             };
             let has_failed = result.is_err();
             tally.take(result, &self.stopped);
-            self.pace.pause(&mut self.rng, &mut self.stopped, has_failed).await;
+            self.profile.pause(&mut self.rng, &mut self.stopped, has_failed).await;
         }
         tally
     }
@@ -227,39 +320,37 @@ impl<K: Kv> Task<K> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::{
-        cluster::history::Judgement,
+        history::Judgement,
         kv::fake::{Fake, Fault},
+        monitor::Violation,
+        verify::{Pending, read_back},
     };
 
     /// Loads a fake with `fault` until much was done, reads everything, and asks the judges.
-    async fn judge(fault: Fault) -> (Recorder, Ledgers, Judgement) {
+    async fn judge(fault: Fault) -> (Recorder, Monitor, Judgement) {
         let kv = Fake::new(fault);
-        let ledgers = Ledgers::default();
-        let recorder = Recorder::new(ledgers.clone());
+        let monitor = Monitor::default();
+        let recorder = Recorder::new(monitor.clone());
         let load =
-            ClusterLoad::start(&[kv.clone(), kv.clone()], 4, &recorder, &ledgers, Pace::NONE, 7);
+            RawLoad::start(&[kv.clone(), kv.clone()], 4, &recorder, &monitor, Profile::NONE, 7);
         while recorder.counts().operations < 6_000 {
             tokio::task::yield_now().await;
         }
         load.stop().await;
-        let mut last = BTreeMap::new();
-        for key in recorder.keys() {
-            let found = kv.get(key.clone()).await.unwrap();
-            last.insert(key.clone(), recorder.held(&key, found.as_deref()).unwrap());
-        }
+        // Scans are compared with gets only for keys whose writes are all settled.
+        let pending = if fault == Fault::ScansBadly { Pending::Final } else { Pending::MayApply };
+        let last = read_back(&kv, &recorder, pending).await.unwrap();
         let judgement = recorder.judge(&last);
-        (recorder, ledgers, judgement)
+        (recorder, monitor, judgement)
     }
 
     #[tokio::test]
     async fn an_honest_cluster_passes() {
-        let (recorder, ledgers, judgement) = judge(Fault::None).await;
+        let (recorder, monitor, judgement) = judge(Fault::None).await;
         assert_eq!((judgement.lost, judgement.unexplained), (0, 0), "{judgement:?}");
-        assert_eq!(ledgers.model().violations(), []);
+        assert_eq!(monitor.violations(), []);
         assert!(recorder.counts().acknowledged_writes > 1_000, "{:?}", recorder.counts());
     }
 
@@ -268,6 +359,41 @@ mod tests {
         let (_, _, judgement) = judge(Fault::DropsPuts).await;
         assert!(0 < judgement.unexplained, "{judgement:?}");
         assert!(0 < judgement.lost, "{judgement:?}");
+    }
+
+    #[tokio::test]
+    async fn dropped_deletes_are_found() {
+        let (_, _, judgement) = judge(Fault::DropsDeletes).await;
+        assert!(0 < judgement.unexplained, "{judgement:?}");
+    }
+
+    #[tokio::test]
+    async fn a_scan_that_omits_keys_is_found() {
+        let (_, monitor, _) = judge(Fault::ScansBadly).await;
+        assert!(
+            monitor.violations().iter().any(|v| v.to_string().contains("scan and get disagree"))
+        );
+    }
+
+    #[tokio::test]
+    async fn repeated_ids_and_timestamps_are_found() {
+        let repeated_id: fn(&Violation) -> bool = |v| matches!(v, Violation::IdTwice { .. });
+        let stopped_time: fn(&Violation) -> bool = |v| matches!(v, Violation::TimeWentBack { .. });
+        for (fault, is_expected) in
+            [(Fault::RepeatsIds, repeated_id), (Fault::StopsTime, stopped_time)]
+        {
+            let monitor = Monitor::default();
+            let recorder = Recorder::new(monitor.clone());
+            let load =
+                RawLoad::start(&[Fake::new(fault)], 0, &recorder, &monitor, Profile::NONE, 7);
+            let found = async {
+                while !monitor.violations().iter().any(is_expected) {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(30), found).await.unwrap();
+            load.stop().await;
+        }
     }
 
     #[tokio::test]

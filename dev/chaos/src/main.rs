@@ -1,5 +1,4 @@
-//! `chaos`: runs one scenario against the product's binary and reports what it executed and found. Without a scenario,
-//! faults of every kind against a cluster of processes.
+//! `chaos`: injects faults into a cluster or a single store, and reports what it executed and found.
 //!
 //! Exit code 0: everything was executed and nothing was broken, or the machine does not permit the scenario, which
 //! the report says. 1: something was broken, or not everything could be executed.
@@ -7,7 +6,7 @@
 
 use std::{
     fs,
-    io::{IsTerminal, Write},
+    io::Write,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -15,29 +14,29 @@ use std::{
 
 use anyhow::{Context, bail};
 use chaos::{
-    cluster::{Course, nemesis::Nemesis},
-    dial::TinykvDial,
-    disk_full, kill, pause, power_cut,
-    process::Launch,
-    session::Session,
+    nemesis::{Nemesis, Scenario},
+    report::Report,
+    run::{Mode, Options, run},
 };
-use clap::{Args, Parser, Subcommand, ValueEnum};
-use serde::Serialize;
+use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Faults against the product as a real process.
+/// Injects faults into tinykv processes under load. The default is every fault against three stores and a scheduler.
 #[derive(Debug, Parser)]
-#[command(name = "chaos", max_term_width = 100, args_conflicts_with_subcommands = true)]
+#[command(name = "chaos", max_term_width = 100)]
 struct Cli {
-    #[command(subcommand)]
-    scenario: Option<Scenario>,
-    #[command(flatten)]
-    cluster: ClusterOptions,
-}
-
-/// Faults of every kind against three stores and a scheduler, or losses of the leading one of three schedulers.
-#[derive(Clone, Debug, Args)]
-struct ClusterOptions {
+    /// Run this scenario against a single process with the scheduler and one store.
+    #[arg(long, value_name = "SCENARIO", conflicts_with_all = ["kills", "losses", "only", "older"])]
+    one_store: Option<Scenario>,
+    /// The number of faults in one-store mode.
+    #[arg(long, default_value_t = 20, value_name = "N", requires = "one_store", value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// The number of concurrent load tasks in one-store mode.
+    #[arg(long, default_value_t = 8, value_name = "N", requires = "one_store")]
+    writers: u16,
+    /// The value of storage.engine [default: the product's default].
+    #[arg(long, value_name = "NAME")]
+    engine: Option<String>,
     /// How many times stores are killed; everything else in proportion.
     #[arg(long, default_value_t = 30, value_name = "N")]
     kills: u32,
@@ -66,13 +65,6 @@ struct ClusterOptions {
     /// One more setting of all nodes; may be repeated.
     #[arg(long = "config", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    #[command(flatten)]
-    common: Common,
-}
-
-/// What all scenarios take.
-#[derive(Clone, Debug, Args)]
-struct Common {
     /// Where data and logs go [default: a temporary folder, kept if something was broken].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -84,56 +76,12 @@ struct Common {
     report_file: Option<PathBuf>,
 }
 
-#[derive(Clone, Debug, Subcommand)]
-enum Scenario {
-    /// kill -9 under load and during the start.
-    Kill(Options),
-    /// SIGSTOP for seconds under load.
-    Pause(Options),
-    /// The file system forgets what was not synced. Needs root and loop devices.
-    PowerCut(Options),
-    /// The disk fills up under load. Needs root and loop devices.
-    DiskFull(Options),
-}
-
-#[derive(Clone, Debug, Args)]
-struct Options {
-    /// The product's executable.
-    #[arg(long, value_name = "FILE")]
-    binary: PathBuf,
-    /// How many times.
-    #[arg(long, default_value_t = 20, value_name = "N")]
-    rounds: u32,
-    /// Repeats the decisions of a run.
-    #[arg(long, default_value_t = 1, value_name = "N")]
-    seed: u64,
-    /// The product's storage.engine [default: the product's].
-    #[arg(long, value_name = "NAME")]
-    engine: Option<String>,
-    /// One more setting of the product; may be repeated.
-    #[arg(long = "config", value_name = "KEY=VALUE")]
-    settings: Vec<String>,
-    /// Tasks that write at the same time.
-    #[arg(long, default_value_t = 8, value_name = "N")]
-    writers: u32,
-    #[command(flatten)]
-    common: Common,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Output {
     /// For people.
     Text,
     /// For programs.
     Json,
-}
-
-fn main() -> anyhow::Result<ExitCode> {
-    let cli = Cli::parse();
-    match cli.scenario {
-        Some(scenario) => one_process(&scenario),
-        None => cluster(cli.cluster),
-    }
 }
 
 /// Where data and logs go.
@@ -143,8 +91,8 @@ enum Scratch {
 }
 
 impl Scratch {
-    fn new(common: &Common) -> anyhow::Result<Scratch> {
-        let Some(dir) = &common.dir else {
+    fn new(dir: Option<&Path>) -> anyhow::Result<Scratch> {
+        let Some(dir) = dir else {
             return Ok(Scratch::Temporary(tempfile::Builder::new().prefix("chaos-").tempdir()?));
         };
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -174,27 +122,32 @@ fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
     binary.canonicalize().with_context(|| format!("no {}", binary.display()))
 }
 
-fn cluster(options: ClusterOptions) -> anyhow::Result<ExitCode> {
-    let scratch = Scratch::new(&options.common)?;
-    let binary = match options.binary {
+fn main() -> anyhow::Result<ExitCode> {
+    let options = Cli::parse();
+    let scratch = Scratch::new(options.dir.as_deref())?;
+    let binary = match options.binary.clone() {
         Some(binary) => binary,
         None => std::env::current_exe()?.with_file_name("tinykv"),
     };
-    let course = match options.losses {
-        Some(losses) => Course::Losses { losses, every: Duration::from_secs(options.every) },
-        None => Course::Everything { kills: options.kills, only: options.only },
+    let mode = match (options.one_store, options.losses) {
+        (Some(scenario), _) => {
+            Mode::OneStore { scenario, rounds: options.rounds, writers: options.writers }
+        }
+        (None, Some(losses)) => Mode::Losses { losses, every: Duration::from_secs(options.every) },
+        (None, None) => Mode::Everything { kills: options.kills, only: options.only.clone() },
     };
-    let asked = chaos::cluster::Options {
+    let engine = options.engine.iter().map(|engine| format!("storage.engine={engine}"));
+    let asked = Options {
         binary: existing(&binary)?,
         dir: scratch.path().to_owned(),
-        course,
+        mode,
         limit: options.minutes.map(|minutes| Duration::from_secs(60 * minutes)),
         seed: options.seed,
-        settings: options.settings,
+        settings: engine.chain(options.settings.clone()).collect(),
         older: options.older.as_deref().map(existing).transpose()?,
     };
     let runtime = runtime()?;
-    let run = chaos::cluster::run(asked, |event, planned| {
+    let run = run(asked, |event, planned| {
         eprintln!(
             "at {:7} ms of {planned} nemeses: {} {}: {} ms, no write for {} ms, no timestamp for {} ms",
             event.at_ms, event.nemesis, event.whom, event.took_ms, event.gap_ms, event.pause_ms
@@ -211,76 +164,26 @@ fn cluster(options: ClusterOptions) -> anyhow::Result<ExitCode> {
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     let mut report = outcome?;
-    let good = report.passed();
+    let good = report.passed() || report.is_skipped();
     if !good {
         report.kept_in = Some(scratch.keep().display().to_string());
     }
-    print(&report, &report.to_text(), &options.common)?;
+    print(&report, &options)?;
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn one_process(scenario: &Scenario) -> anyhow::Result<ExitCode> {
-    let (name, options) = match scenario {
-        Scenario::Kill(options) => ("kill", options),
-        Scenario::Pause(options) => ("pause", options),
-        Scenario::PowerCut(options) => ("power-cut", options),
-        Scenario::DiskFull(options) => ("disk-full", options),
-    };
-    let scratch = Scratch::new(&options.common)?;
-    let launch = Launch {
-        binary: existing(&options.binary)?,
-        data: scratch.path().join("data"),
-        scratch: scratch.path().to_owned(),
-        engine: options.engine.clone(),
-        settings: options.settings.clone(),
-    };
-    let dial = TinykvDial::patient(options.seed);
-    let mut session = Session::new(name, launch, dial, options.rounds, options.seed);
-    session.shape.writers = options.writers;
-    let bar = progress_bar(options.rounds);
-    let shown = bar.clone();
-    session.progress = Box::new(move |rounds| shown.set_position(rounds.into()));
-
-    let runtime = runtime()?;
-    let report = runtime.block_on(async {
-        match scenario {
-            Scenario::Kill(_) => kill::run(session).await,
-            Scenario::Pause(_) => pause::run(session).await,
-            Scenario::PowerCut(_) => power_cut::run(session).await,
-            Scenario::DiskFull(_) => disk_full::run(session).await,
-        }
-    });
-    runtime.shutdown_timeout(Duration::from_secs(1));
-    bar.finish_and_clear();
-
-    let good = report.passed() || report.skipped.is_some();
-    if !good {
-        eprintln!("data and logs are kept in {}", scratch.keep().display());
-    }
-    print(&report, &report.to_text(), &options.common)?;
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-fn print(report: &impl Serialize, text: &str, common: &Common) -> anyhow::Result<()> {
+fn print(report: &Report, options: &Cli) -> anyhow::Result<()> {
     let json = serde_json::to_string_pretty(report)?;
-    if let Some(file) = &common.report_file {
+    if let Some(file) = &options.report_file {
         if let Some(folder) = file.parent() {
             fs::create_dir_all(folder)?;
         }
         fs::write(file, &json).with_context(|| format!("cannot write {}", file.display()))?;
     }
     let mut stdout = std::io::stdout().lock();
-    match common.output {
-        Output::Text => write!(stdout, "{text}")?,
+    match options.output {
+        Output::Text => write!(stdout, "{}", report.to_text())?,
         Output::Json => writeln!(stdout, "{json}")?,
     }
     Ok(())
-}
-
-/// Shown on a terminal only.
-fn progress_bar(rounds: u32) -> indicatif::ProgressBar {
-    if !std::io::stderr().is_terminal() {
-        return indicatif::ProgressBar::hidden();
-    }
-    indicatif::ProgressBar::new(rounds.into()).with_message("rounds")
 }

@@ -7,23 +7,21 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use tokio::time::sleep;
 
-use super::{
-    dial_stores,
+use crate::{
+    cluster::NodeId,
+    connect::{SERVES_WITHIN, dial_stores, replicated, until},
+    kv::Failure,
     nemesis::{Nemesis, apart},
     network::Flow,
-    processes::Place,
-    replicated,
-    stage::{SERVES_WITHIN, STOPS_WITHIN, Stage},
-    until,
+    stage::{STOPS_WITHIN, Stage},
 };
-use crate::kv::Failure;
 
 /// How long a store may take to give all its regions away.
 const DRAINED_WITHIN: Duration = Duration::from_secs(90);
 
 impl Stage {
     /// Takes the scheduler that leads away, in the way of `nemesis`, and gives it back a while after another one leads.
-    pub(super) async fn lose_leading_scheduler(
+    pub(crate) async fn lose_leading_scheduler(
         &mut self,
         nemesis: Nemesis,
     ) -> anyhow::Result<String> {
@@ -38,9 +36,9 @@ impl Stage {
                 process.stands_still(STOPS_WITHIN).await?;
             }
             _ => {
-                let mut others = self.cluster.places();
-                others.retain(|place| *place != leader);
-                others.push(Place::Client);
+                let mut others = self.cluster.node_ids();
+                others.retain(|node_id| *node_id != leader);
+                others.push(NodeId::Client);
                 for (from, to) in apart(leader, &others) {
                     self.network.set(from, to, Flow::Cut);
                 }
@@ -69,7 +67,7 @@ impl Stage {
         all_vote.await.context("a scheduler has no vote")
     }
 
-    async fn leading_scheduler(&self) -> anyhow::Result<Place> {
+    async fn leading_scheduler(&self) -> anyhow::Result<NodeId> {
         let leader = until(async || {
             let members = self.client.members().await?;
             let leader = members.into_iter().find(|member| member.is_leader);
@@ -77,39 +75,39 @@ impl Stage {
         });
         let url = leader.await.context("no scheduler leads")?;
         let schedulers = self.cluster.schedulers();
-        let is_there = |place: &Place| url.ends_with(&self.cluster.node(*place).advertised);
+        let is_there = |node_id: &NodeId| url.ends_with(&self.cluster.node(*node_id).advertised);
         schedulers.into_iter().find(is_there).with_context(|| format!("{url} is nobody's address"))
     }
 
     /// Sends each scheduler away and has it come back without data, one after the other.
-    pub(super) async fn replace_schedulers(&mut self) -> anyhow::Result<String> {
+    pub(crate) async fn replace_schedulers(&mut self) -> anyhow::Result<String> {
         let schedulers = self.cluster.schedulers();
-        for place in &schedulers {
-            let url = format!("http://{}", self.cluster.node(*place).advertised);
+        for node_id in &schedulers {
+            let url = format!("http://{}", self.cluster.node(*node_id).advertised);
             let members = self.client.members().await;
             let members = members.map_err(|failure| anyhow!("who are the members? {failure}"))?;
             let member = members.into_iter().find(|member| member.client_urls.contains(&url));
-            let id = member.with_context(|| format!("{place} is no member"))?.id;
+            let id = member.with_context(|| format!("{node_id} is no member"))?.id;
             let removed = self.client.remove_member(id).await;
-            removed.map_err(|failure| anyhow!("{place} can't be sent away: {failure}"))?;
-            self.has_ended(*place, STOPS_WITHIN).await?;
-            self.start(&[*place])?;
-            self.serves().await.with_context(|| format!("{place} was replaced"))?;
+            removed.map_err(|failure| anyhow!("{node_id} can't be sent away: {failure}"))?;
+            self.has_ended(*node_id, STOPS_WITHIN).await?;
+            self.start(&[*node_id])?;
+            self.serves().await.with_context(|| format!("{node_id} was replaced"))?;
             // The next one is missed only after this one has a vote.
-            self.all_schedulers_vote().await.with_context(|| format!("{place} was replaced"))?;
+            self.all_schedulers_vote().await.with_context(|| format!("{node_id} was replaced"))?;
         }
         Ok(format!("all {}", schedulers.len()))
     }
 
     /// Has a store come, and sends another one away.
-    pub(super) async fn drain_store(&mut self) -> anyhow::Result<String> {
+    pub(crate) async fn drain_store(&mut self) -> anyhow::Result<String> {
         let leaver = self.any_store();
         let spare = self.cluster.nodes().iter().find(|node| !node.takes_part);
-        let spare = spare.context("there is no store that could come")?.place;
+        let spare = spare.context("there is no store that could come")?.node_id;
         self.cluster.node_mut(spare).takes_part = true;
         self.start(&[spare])?;
         self.serves().await.with_context(|| format!("{spare} came"))?;
-        let leaving = self.direct.iter().find(|store| store.place == leaver);
+        let leaving = self.direct.iter().find(|store| store.node_id == leaver);
         let id = leaving.context("a store without a connection")?.id.to_string();
         // It is refused until the new one has said how much room it has.
         let cluster = &self.cluster;
@@ -127,11 +125,11 @@ impl Stage {
     }
 
     /// Waits for the end of a node that was sent away, and removes its data, which are of no use any more.
-    async fn has_ended(&mut self, place: Place, within: Duration) -> anyhow::Result<()> {
-        let status = self.cluster.process(place)?.ended(within).await?;
-        let status = status.with_context(|| format!("{place} still runs after {within:?}"))?;
-        ensure!(!status.success(), "{place} does not say that it was sent away: {status}");
-        self.cluster.forget(place);
-        self.cluster.wipe(place)
+    async fn has_ended(&mut self, node_id: NodeId, within: Duration) -> anyhow::Result<()> {
+        let status = self.cluster.process(node_id)?.ended(within).await?;
+        let status = status.with_context(|| format!("{node_id} still runs after {within:?}"))?;
+        ensure!(!status.success(), "{node_id} does not say that it was sent away: {status}");
+        self.cluster.forget(node_id);
+        self.cluster.wipe(node_id)
     }
 }

@@ -1,6 +1,6 @@
 //! Which faults there are, and in which order a run has them.
 
-use super::processes::Place;
+use crate::cluster::NodeId;
 
 /// A fault, or a group of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +45,66 @@ pub enum Nemesis {
     Downgrade,
     /// The cluster gets the newest feature level: the older version is refused from then on.
     RaiseLevel,
+    /// kill -9 of the only store under load.
+    KillUnderLoad,
+    /// kill -9 of the only store under load, and again while it recovers.
+    KillDuringStartup,
+    /// SIGSTOP and SIGCONT of the only store.
+    PauseUnderLoad,
+    /// A power cut while the only store runs under load. The store must exit.
+    PowerCutUnderLoad,
+    /// A power cut right after the last response.
+    PowerCutAfterLoad,
+    /// One of the two power cuts above, and another while the store recovers.
+    PowerCutDuringStartup,
+    /// The only store's disk has too little free space for writes.
+    DiskNearlyFull,
+    /// The only store's disk has no free space.
+    DiskCompletelyFull,
+}
+
+/// A group of faults for the one-store mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Scenario {
+    /// kill -9 under load and during startup. The page cache survives, so this tests recovery but not durability.
+    Kill,
+    /// SIGSTOP for seconds under load.
+    Pause,
+    /// The file system drops all data that was not fsynced. Needs root and loop devices.
+    PowerCut,
+    /// The disk fills up. Needs root and loop devices.
+    DiskFull,
+}
+
+impl Scenario {
+    /// The faults that the scenario cycles through.
+    pub fn nemeses(self) -> &'static [Nemesis] {
+        use Nemesis as N;
+        match self {
+            Scenario::Kill => &[N::KillUnderLoad, N::KillDuringStartup, N::KillUnderLoad],
+            Scenario::Pause => &[N::PauseUnderLoad],
+            Scenario::PowerCut => {
+                &[N::PowerCutUnderLoad, N::PowerCutDuringStartup, N::PowerCutAfterLoad]
+            }
+            Scenario::DiskFull => &[N::DiskNearlyFull, N::DiskNearlyFull, N::DiskCompletelyFull],
+        }
+    }
+
+    /// Returns a plan of exactly `rounds` rounds in random order.
+    pub fn plan(self, mut rounds: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
+        let mut plan = Vec::new();
+        for nemesis in self.nemeses().iter().cycle() {
+            if rounds == 0 {
+                break;
+            }
+            if nemesis.rounds() <= rounds {
+                rounds -= nemesis.rounds();
+                plan.push(*nemesis);
+            }
+        }
+        rng.shuffle(&mut plan);
+        plan
+    }
 }
 
 impl Nemesis {
@@ -110,7 +170,20 @@ impl Nemesis {
             Nemesis::Upgrade => "upgrade",
             Nemesis::Downgrade => "downgrade",
             Nemesis::RaiseLevel => "raise-level",
+            Nemesis::KillUnderLoad => "kill-under-load",
+            Nemesis::KillDuringStartup => "kill-during-startup",
+            Nemesis::PauseUnderLoad => "pause-under-load",
+            Nemesis::PowerCutUnderLoad => "power-cut-under-load",
+            Nemesis::PowerCutAfterLoad => "power-cut-after-load",
+            Nemesis::PowerCutDuringStartup => "power-cut-during-startup",
+            Nemesis::DiskNearlyFull => "disk-nearly-full",
+            Nemesis::DiskCompletelyFull => "disk-completely-full",
         }
+    }
+
+    /// The number of faults that it injects. A fault during startup follows a first fault that forces a recovery.
+    pub fn rounds(self) -> u32 {
+        1 + u32::from(matches!(self, Nemesis::KillDuringStartup | Nemesis::PowerCutDuringStartup))
     }
 
     /// Whether it counts as a kill -9 of stores.
@@ -128,7 +201,7 @@ impl Nemesis {
         matches!(
             self,
             Nemesis::PowerCut | Nemesis::PowerCutAll | Nemesis::SyncFailure | Nemesis::DiskFull
-        )
+        ) || [Scenario::PowerCut, Scenario::DiskFull].iter().any(|s| s.nemeses().contains(&self))
     }
 
     /// How many of it come with so many kills.
@@ -197,27 +270,27 @@ pub struct Partition {
     /// In words.
     pub name: String,
     /// From whom to whom nothing passes.
-    pub links: Vec<(Place, Place)>,
+    pub links: Vec<(NodeId, NodeId)>,
     /// Nothing passes, or it passes late.
     pub is_slow: bool,
 }
 
 /// Links that cut `center` off from all of `others`, in both directions.
-pub fn apart(center: Place, others: &[Place]) -> Vec<(Place, Place)> {
+pub fn apart(center: NodeId, others: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     others.iter().flat_map(|other| [(*other, center), (center, *other)]).collect()
 }
 
 /// A partition of `stores` around `center`: it is cut off from the others, in one direction or both, with or without
 /// the schedulers, or from one other store only; or everything is slow.
 pub fn partition(
-    center: Place,
-    stores: &[Place],
-    schedulers: &[Place],
+    center: NodeId,
+    stores: &[NodeId],
+    schedulers: &[NodeId],
     rng: &mut fastrand::Rng,
 ) -> Partition {
-    let others: Vec<Place> = stores.iter().copied().filter(|store| *store != center).collect();
-    let from = |others: &[Place]| others.iter().map(|other| (*other, center)).collect::<Vec<_>>();
-    let to = |others: &[Place]| others.iter().map(|other| (center, *other)).collect::<Vec<_>>();
+    let others: Vec<NodeId> = stores.iter().copied().filter(|store| *store != center).collect();
+    let from = |others: &[NodeId]| others.iter().map(|other| (*other, center)).collect::<Vec<_>>();
+    let to = |others: &[NodeId]| others.iter().map(|other| (center, *other)).collect::<Vec<_>>();
     let and_scheduler = [&others[..], schedulers].concat();
     let (name, links) = match rng.u32(0..6) {
         0 => (format!("{center} alone"), apart(center, &others)),
@@ -274,6 +347,17 @@ mod tests {
     }
 
     #[test]
+    fn a_one_store_plan_has_its_rounds_and_every_fault_of_its_scenario() {
+        for scenario in [Scenario::Kill, Scenario::Pause, Scenario::PowerCut, Scenario::DiskFull] {
+            for rounds in 0..12 {
+                let plan = scenario.plan(rounds, &mut fastrand::Rng::with_seed(1));
+                assert_eq!(plan.iter().map(|nemesis| nemesis.rounds()).sum::<u32>(), rounds);
+                assert!(rounds < 4 || scenario.nemeses().iter().all(|n| plan.contains(n)));
+            }
+        }
+    }
+
+    #[test]
     fn names_are_read_back() {
         for nemesis in Nemesis::ALL {
             assert_eq!(nemesis.name().parse(), Ok(nemesis));
@@ -283,13 +367,13 @@ mod tests {
 
     #[test]
     fn a_partition_leaves_a_majority_that_hears_each_other() {
-        let stores = [Place::Store(1), Place::Store(2), Place::Store(3)];
-        let (schedulers, mut rng) = ([Place::Scheduler(1)], fastrand::Rng::with_seed(1));
+        let stores = [NodeId::Store(1), NodeId::Store(2), NodeId::Store(3)];
+        let (schedulers, mut rng) = ([NodeId::Scheduler(1)], fastrand::Rng::with_seed(1));
         for _ in 0..100 {
             let Partition { name, links, is_slow } =
-                partition(Place::Store(2), &stores, &schedulers, &mut rng);
+                partition(NodeId::Store(2), &stores, &schedulers, &mut rng);
             assert!(!links.is_empty());
-            let hurt = links.contains(&(Place::Store(1), Place::Store(3)));
+            let hurt = links.contains(&(NodeId::Store(1), NodeId::Store(3)));
             assert!(is_slow || !hurt, "{name}");
         }
     }

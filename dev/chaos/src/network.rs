@@ -24,7 +24,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::processes::{Cluster, Place};
+use crate::cluster::{Cluster, NodeId};
 
 /// What a link does, in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,13 +38,13 @@ pub enum Flow {
     Slow(Duration),
 }
 
-type Links = BTreeMap<(Place, Place), Flow>;
+type Links = BTreeMap<(NodeId, NodeId), Flow>;
 
 /// The proxies. They end when this is dropped.
 #[derive(Debug)]
 pub struct Network {
     links: watch::Sender<Links>,
-    processes: Arc<Mutex<Vec<(Place, u32)>>>,
+    processes: Arc<Mutex<Vec<(NodeId, u32)>>>,
     _listeners: JoinSet<()>,
 }
 
@@ -60,12 +60,13 @@ impl Network {
         let (links, seen) = watch::channel(Links::new());
         let processes = Arc::new(Mutex::new(Vec::new()));
         let mut listeners = JoinSet::new();
-        for node in cluster.nodes() {
+        // A single process has no links to cut.
+        for node in cluster.nodes().iter().filter(|_| !cluster.is_one_store()) {
             let listener = TcpListener::bind(&node.advertised)
                 .await
                 .with_context(|| format!("cannot listen at {}", node.advertised))?;
             let door = Door {
-                to: node.place,
+                to: node.node_id,
                 addr: node.addr.clone(),
                 links: seen.clone(),
                 processes: Arc::clone(&processes),
@@ -81,7 +82,7 @@ impl Network {
     }
 
     /// Sets one direction of a link.
-    pub fn set(&self, from: Place, to: Place, flow: Flow) {
+    pub fn set(&self, from: NodeId, to: NodeId, flow: Flow) {
         self.links.send_modify(|links| {
             links.insert((from, to), flow);
         });
@@ -96,10 +97,10 @@ impl Network {
 /// The proxy of one node.
 #[derive(Clone)]
 struct Door {
-    to: Place,
+    to: NodeId,
     addr: String,
     links: watch::Receiver<Links>,
-    processes: Arc<Mutex<Vec<(Place, u32)>>>,
+    processes: Arc<Mutex<Vec<(NodeId, u32)>>>,
 }
 
 impl Door {
@@ -120,7 +121,7 @@ impl Door {
 
     async fn connect(mut self, near: TcpStream, peer: SocketAddr) {
         let processes = self.processes.lock().expect("nobody panics with it").clone();
-        let from = dialled_by(peer.port(), &processes).unwrap_or(Place::Client);
+        let from = dialled_by(peer.port(), &processes).unwrap_or(NodeId::Client);
         pass(&mut self.links, from, self.to).await;
         // Refused: so is this one, by closing it.
         let Ok(far) = TcpStream::connect(&self.addr).await else { return };
@@ -139,8 +140,8 @@ async fn pump(
     mut read: OwnedReadHalf,
     mut write: OwnedWriteHalf,
     mut links: watch::Receiver<Links>,
-    from: Place,
-    to: Place,
+    from: NodeId,
+    to: NodeId,
 ) -> std::io::Result<()> {
     let mut piece = vec![0; PIECE];
     loop {
@@ -154,7 +155,7 @@ async fn pump(
 }
 
 /// Returns when the link lets something pass.
-async fn pass(links: &mut watch::Receiver<Links>, from: Place, to: Place) {
+async fn pass(links: &mut watch::Receiver<Links>, from: NodeId, to: NodeId) {
     let flow = |links: &Links| links.get(&(from, to)).copied().unwrap_or_default();
     let now = flow(&links.borrow());
     if let Flow::Slow(delay) = now {
@@ -165,7 +166,7 @@ async fn pass(links: &mut watch::Receiver<Links>, from: Place, to: Place) {
 }
 
 /// Which of `processes` has a connection from local port `port`.
-fn dialled_by(port: u16, processes: &[(Place, u32)]) -> Option<Place> {
+fn dialled_by(port: u16, processes: &[(NodeId, u32)]) -> Option<NodeId> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let socket = format!("socket:[{}]", inode_of(&table, port)?);
     let has_it = |pid: u32| {
@@ -174,7 +175,7 @@ fn dialled_by(port: u16, processes: &[(Place, u32)]) -> Option<Place> {
             std::fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str())
         })
     };
-    processes.iter().find(|(_, pid)| has_it(*pid)).map(|(place, _)| *place)
+    processes.iter().find(|(_, pid)| has_it(*pid)).map(|(node_id, _)| *node_id)
 }
 
 /// The inode of the socket with local port `port` on the loopback address, of `/proc/net/tcp`.
@@ -209,8 +210,8 @@ mod tests {
         let dialled = door.local_addr().unwrap();
         let (links, seen) = watch::channel(Links::new());
         // This process counts as a store.
-        let processes = Arc::new(Mutex::new(vec![(Place::Store(2), std::process::id())]));
-        let proxy = Door { to: Place::Store(1), addr, links: seen, processes };
+        let processes = Arc::new(Mutex::new(vec![(NodeId::Store(2), std::process::id())]));
+        let proxy = Door { to: NodeId::Store(1), addr, links: seen, processes };
         tasks.spawn(proxy.serve(door));
         (dialled, links, tasks)
     }
@@ -236,7 +237,7 @@ mod tests {
 
         for (from, to) in [(2, 1), (1, 2)] {
             links.send_modify(|links| {
-                links.insert((Place::Store(from), Place::Store(to)), Flow::Cut);
+                links.insert((NodeId::Store(from), NodeId::Store(to)), Flow::Cut);
             });
             stream.write_all(b"late").await.unwrap();
             // Much passes elsewhere meanwhile.
@@ -249,7 +250,7 @@ mod tests {
             hear(&mut stream, *b"late").await;
         }
         links.send_modify(|links| {
-            links.insert((Place::Store(3), Place::Store(1)), Flow::Cut);
+            links.insert((NodeId::Store(3), NodeId::Store(1)), Flow::Cut);
         });
         say(&mut stream, *b"pong").await;
     }

@@ -14,7 +14,7 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use crate::{
     kv::{Answer, Kv},
-    load::Ledgers,
+    monitor::Monitor,
 };
 
 /// The key. It lies behind all keys of the load, in their last region.
@@ -24,43 +24,49 @@ pub const PROBE_KEY: Bytes = Bytes::from_static(b"chaos/probe");
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// The clients. They end when this is dropped.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Probe {
     /// Moments of answers: the last one before the window was opened, and those since.
     moments: Arc<Mutex<Vec<Instant>>>,
     /// When the latest of the questions that were answered began.
-    begun: watch::Receiver<Option<Instant>>,
-    _tasks: JoinSet<()>,
+    begun: watch::Sender<Option<Instant>>,
+    tasks: JoinSet<()>,
 }
 
 impl Probe {
     /// Has each of `clients`, whose calls should have little patience, write the key.
-    pub fn of_writes<K: Kv>(clients: &[K]) -> Probe {
-        Probe::start(clients, |client| async move {
+    pub fn start_writes<K: Kv>(&mut self, clients: &[K]) {
+        self.start(clients, |client| async move {
             client.put(PROBE_KEY, Bytes::from_static(b"probe")).await
-        })
+        });
     }
 
     /// Has each of `clients` draw timestamps, which are held against all others.
-    pub fn of_timestamps<K: Kv>(clients: &[K], ledgers: &Ledgers) -> Probe {
-        let ledgers = ledgers.clone();
-        Probe::start(clients, move |client| {
-            let ledgers = ledgers.clone();
-            async move { ledgers.timestamp(client.timestamp()).await.map(drop) }
-        })
+    pub fn start_timestamps<K: Kv>(&mut self, clients: &[K], monitor: &Monitor) {
+        let monitor = monitor.clone();
+        self.start(clients, move |client| {
+            let monitor = monitor.clone();
+            async move { monitor.timestamp(client.timestamp()).await.map(drop) }
+        });
     }
 
-    fn start<K: Kv, F>(clients: &[K], ask: impl Fn(K) -> F + Clone + Send + Sync + 'static) -> Probe
-    where
+    /// Stops the clients. The measurement window stays open.
+    pub async fn stop(&mut self) {
+        self.tasks.shutdown().await;
+    }
+
+    fn start<K: Kv, F>(
+        &mut self,
+        clients: &[K],
+        ask: impl Fn(K) -> F + Clone + Send + Sync + 'static,
+    ) where
         F: Future<Output = Answer<()>> + Send + 'static,
     {
-        let moments = Arc::new(Mutex::new(Vec::new()));
-        let (change, begun) = watch::channel(None);
-        let mut tasks = JoinSet::new();
         for client in clients {
-            let (client, moments, change) = (client.clone(), Arc::clone(&moments), change.clone());
+            let (client, moments, change) =
+                (client.clone(), Arc::clone(&self.moments), self.begun.clone());
             let ask = ask.clone();
-            tasks.spawn(async move {
+            self.tasks.spawn(async move {
                 loop {
                     let begun = Instant::now();
                     if ask(client.clone()).await.is_ok() {
@@ -71,7 +77,6 @@ impl Probe {
                 }
             });
         }
-        Probe { moments, begun, _tasks: tasks }
     }
 
     /// Opens a new window: what was before counts no more, but the last answer.
@@ -90,7 +95,7 @@ impl Probe {
     /// Waits for an answer to a question that is asked after now. Whether there was one in time.
     pub async fn answers_within(&self, limit: Duration) -> bool {
         let now = Instant::now();
-        let mut begun = self.begun.clone();
+        let mut begun = self.begun.subscribe();
         let answered = begun.wait_for(|begun| begun.is_some_and(|begun| now < begun));
         matches!(tokio::time::timeout(limit, answered).await, Ok(Ok(_)))
     }

@@ -1,17 +1,17 @@
-//! What a run against a cluster did and found. Names of fields are an interface: they are only ever added.
+//! What a run did and found. Names of fields are an interface: they are only ever added.
 
 use std::collections::BTreeMap;
 
 use check::transactions::Judgement as TxnJudgement;
 use serde::Serialize;
 
-use super::{
+use crate::{
     history::{Counts, Judgement},
-    nemesis::Nemesis,
+    load::Tally,
+    nemesis::{Nemesis, Scenario},
     probe::percentile,
     txn_history::TxnCounts,
 };
-use crate::load::Tally;
 
 /// How many violations a report spells out.
 const VIOLATIONS_SHOWN_MAX: usize = 20;
@@ -51,11 +51,19 @@ pub struct Gaps {
 
 /// The result of one run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ClusterReport {
-    /// `cluster`.
+pub struct Report {
+    /// `cluster` or `one-store`.
     pub scenario: &'static str,
     /// The seed that repeats the decisions of the run.
     pub seed: u64,
+    /// The rounds requested in one-store mode, and 0 otherwise.
+    pub rounds_requested: u32,
+    /// The faults that were injected and whose outcome was checked.
+    pub rounds_executed: u32,
+    /// The median startup time in one-store mode.
+    pub start_ms_p50: u64,
+    /// The longest startup time in one-store mode.
+    pub start_ms_max: u64,
     /// Kills of stores that were asked for.
     pub kills_requested: u32,
     /// Kills of stores that were executed: of one, of the leader's, of all at once.
@@ -121,23 +129,46 @@ pub struct ClusterReport {
     pub kept_in: Option<String>,
 }
 
-impl ClusterReport {
+impl Report {
     /// An empty report of a run that is asked for `kills` kills of stores, or for `losses` of the leading scheduler.
-    pub fn new(seed: u64, kills: u32, losses: u32) -> ClusterReport {
+    pub fn new(seed: u64, kills: u32, losses: u32) -> Report {
         let nemeses: &[Nemesis] = if 0 < losses { &Nemesis::OF_SCHEDULERS } else { &Nemesis::ALL };
-        ClusterReport {
+        Report {
             losses_requested: losses,
             scenario: "cluster",
             seed,
             kills_requested: kills,
             nemeses: nemeses.iter().map(|nemesis| (nemesis.name(), 0)).collect(),
-            ..ClusterReport::default()
+            ..Report::default()
         }
+    }
+
+    /// An empty report of a one-store run.
+    pub fn one_store(seed: u64, scenario: Scenario, rounds: u32) -> Report {
+        Report {
+            scenario: "one-store",
+            seed,
+            rounds_requested: rounds,
+            nemeses: scenario.nemeses().iter().map(|nemesis| (nemesis.name(), 0)).collect(),
+            ..Report::default()
+        }
+    }
+
+    /// Records the startup times of the only store.
+    pub fn started(&mut self, millis: Vec<u64>) {
+        let starts = summary(millis);
+        (self.start_ms_p50, self.start_ms_max) = (starts.p50_ms, starts.max_ms);
+    }
+
+    /// Whether this machine permits none of the faults of a one-store scenario.
+    pub fn is_skipped(&self) -> bool {
+        0 < self.rounds_requested && !self.skipped.is_empty()
     }
 
     /// Notes that a nemesis was executed.
     pub fn executed(&mut self, nemesis: Nemesis, event: Event) {
         *self.nemeses.entry(nemesis.name()).or_default() += 1;
+        self.rounds_executed += nemesis.rounds();
         self.kills += u32::from(nemesis.is_kill());
         self.losses += u32::from(nemesis.is_loss());
         self.events.push(event);
@@ -154,7 +185,7 @@ impl ClusterReport {
         self.first_errors = tally.refusals;
     }
 
-    /// Takes over what the judges and the ledger say.
+    /// Takes over what the checkers and the monitor found.
     pub fn finish(&mut self, judgement: Judgement, of_txns: &TxnJudgement, others: &[String]) {
         self.lost = judgement.lost;
         self.linearizable = judgement.unexplained == 0;
@@ -187,11 +218,12 @@ impl ClusterReport {
     /// Whether every kill was executed, something was written, and nothing was broken.
     pub fn passed(&self) -> bool {
         !self.events.is_empty()
+            && self.rounds_requested <= self.rounds_executed
             && self.kills_requested <= self.kills
             && self.losses_requested <= self.losses
             && (self.losses_requested == 0 || self.client_errors == 0)
             && 0 < self.counts.acknowledged_writes
-            && 0 < self.txn_counts.transactions
+            && (0 < self.rounds_requested || 0 < self.txn_counts.transactions)
             && self.lost == 0
             && self.linearizable
             && self.lost_commits == 0
@@ -201,7 +233,7 @@ impl ClusterReport {
 
     /// The report as people read it. Its last line is the result.
     pub fn to_text(&self) -> String {
-        let mut text = format!("chaos cluster: seed {}, {} s\n", self.seed, self.seconds);
+        let mut text = format!("chaos {}: seed {}, {} s\n", self.scenario, self.seed, self.seconds);
         for why in &self.skipped {
             text += &format!("SKIPPED: {why}\n");
         }
@@ -261,6 +293,18 @@ impl ClusterReport {
                 self.losses, self.pause_p50_ms, self.pause_p99_ms
             );
         }
+        if 0 < self.rounds_requested {
+            return text
+                + &format!(
+                    "rounds: {}, startup: p50 {} ms, max {} ms, lost: {}, linearizable: {}, other violations: {}\n",
+                    self.rounds_executed,
+                    self.start_ms_p50,
+                    self.start_ms_max,
+                    self.lost,
+                    self.linearizable,
+                    self.other_violations
+                );
+        }
         text += &format!(
             "kills: {}, lost: {}, linearizable: {}, lost commits: {}, anomalies: {}, other violations: {}, unavailable \
              after the loss of the leader: p50 {} ms, p99 {} ms\n",
@@ -305,13 +349,13 @@ mod tests {
         }
     }
 
-    fn finish(report: &mut ClusterReport) {
+    fn finish(report: &mut Report) {
         report.finish(Judgement::default(), &TxnJudgement::default(), &[]);
     }
 
     #[test]
     fn a_run_passes_only_with_all_its_kills_and_writes_and_without_violations() {
-        let mut report = ClusterReport::new(1, 2, 0);
+        let mut report = Report::new(1, 2, 0);
         finish(&mut report);
         assert!(!report.passed(), "nothing was done");
         report.executed(Nemesis::KillLeader, event(Nemesis::KillLeader, 900));
@@ -345,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_run_in_which_only_schedulers_are_lost_passes_without_errors_of_clients() {
-        let mut report = ClusterReport::new(1, 0, 1);
+        let mut report = Report::new(1, 0, 1);
         (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
         report.executed(Nemesis::ReplaceSchedulers, event(Nemesis::ReplaceSchedulers, 900));
         finish(&mut report);
@@ -362,8 +406,23 @@ mod tests {
     }
 
     #[test]
+    fn a_one_store_run_passes_only_with_all_its_rounds_and_some_writes() {
+        let mut report = Report::one_store(1, Scenario::Kill, 2);
+        (report.counts.acknowledged_writes, report.linearizable) = (1, true);
+        report.executed(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
+        assert!(!report.passed(), "a round is missing");
+        report.executed(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
+        assert!(report.passed());
+        report.finish(Judgement::default(), &TxnJudgement::default(), &["no exit".to_owned()]);
+        assert!(!report.passed() && report.to_text().contains("VIOLATION: no exit"));
+        finish(&mut report);
+        report.counts.acknowledged_writes = 0;
+        assert!(!report.passed(), "nothing was written");
+    }
+
+    #[test]
     fn the_fields_that_others_read_have_their_names() {
-        let json = serde_json::to_value(ClusterReport::new(1, 2, 0)).unwrap();
+        let json = serde_json::to_value(Report::new(1, 2, 0)).unwrap();
         for field in [
             "kills",
             "lost",

@@ -1,45 +1,16 @@
-//! Chaos for a cluster of real processes: three stores and one or three schedulers, under load, while everything happens to
-//! them.
+//! One run: start the nodes, apply load, execute the plan of faults, read everything back, and check the histories.
 //!
-//! | file | what |
-//! |---|---|
-//! | `cluster.rs` | a run: start, load, nemeses, judgement |
-//! | `processes.rs` | the nodes, their ports, folders and logs |
-//! | `network.rs` | proxies between the nodes, which cut and slow links |
-//! | `disks.rs` | a file system for each store, which loses power and fills up |
-//! | `nemesis.rs` | which faults there are, and the plan of a run |
-//! | `stage.rs` | how each fault is executed |
-//! | `members.rs` | the same for the scheduler's members, and for a store that leaves |
-//! | `load.rs` | clients that write and read raw keys through the client crate |
-//! | `txn_load.rs` | clients that make transactions, through the client crate as well |
-//! | `direct.rs` | readers that ask each store past every route |
-//! | `askers.rs` | askers of each scheduler, past every leader |
-//! | `probe.rs` | how long nothing can be written, and there are no timestamps |
-//! | `history.rs`, `txn_history.rs` | what was done and answered, and the judges |
-//! | `report.rs` | the result |
-//!
-//! The cluster is one of API V2, which takes raw and transactional keys side by side. Only the public API is used: the client
-//! crate, and reads of TiKV's own service. The same seed gives the same plan and
-//! the same victims; how threads and processes interleave is up to the machine, so that a failure keeps logs and data.
+//! A cluster uses API V2, which holds raw and transactional keys side by side. A single store keeps the product's default
+//! settings and gets the raw load only. A seed fixes the plan and the victims but not the interleaving of threads, so a
+//! failed run keeps its logs and data.
 
-pub mod askers;
-pub mod direct;
-pub mod disks;
-pub mod history;
-pub mod load;
-mod members;
-pub mod nemesis;
-pub mod network;
-pub mod probe;
-pub mod processes;
-pub mod report;
-pub mod stage;
-pub mod txn_history;
-pub mod txn_load;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
-
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use bytes::Bytes;
 use check::{
     history::{Action, Content as Held},
@@ -50,30 +21,29 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::{
+use crate::{
     askers::Askers,
+    cluster::{Cluster, ClusterLaunch},
+    connect::{
+        LOOK_AGAIN, SERVES_WITHIN, STORES, dial_all, dial_stores, impatient, patient, replicated,
+        until, watch_regions,
+    },
+    dial::TinykvDial,
     direct::{Direct, RAW, ReadAs, Readers, Regions},
     disks::Disks,
     history::Recorder,
-    load::{ClusterLoad, Pace},
-    nemesis::{Nemesis, plan, plan_losses},
+    load::{Profile, RawLoad, Tally},
+    monitor::Monitor,
+    nemesis::{Nemesis, Scenario, plan, plan_losses},
     network::Network,
     probe::Probe,
-    processes::{Cluster, ClusterLaunch},
-    report::{ClusterReport, Event},
-    stage::{SERVES_WITHIN, Stage},
+    report::{Event, Report},
+    stage::{Stage, millis},
     txn_history::TxnRecorder,
     txn_load::{TxnLoad, fill, look},
-};
-use crate::{
-    dial::{Tinykv, TinykvDial},
-    kv::{Answer, Dial, Kv},
-    load::Ledgers,
     txns::Look,
+    verify::{HARNESS_TASK, Pending, read_back},
 };
-
-/// How many stores a cluster has.
-const STORES: usize = 3;
 
 /// Clients of the load: each learns by itself where leaders are.
 const CLIENTS: u64 = 3;
@@ -86,9 +56,6 @@ const TXN_TASKS_PER_CLIENT: u16 = 4;
 
 /// The readers' numbers in the history; tasks of the load have smaller ones.
 const READERS_FROM: u16 = 1000;
-
-/// The number in the history of who reads at the end.
-const LAST_READER: u16 = 2000;
 
 /// Writers of the probe.
 const PROBES: u64 = 2;
@@ -114,7 +81,7 @@ pub struct Options {
     /// Where folders and logs go.
     pub dir: PathBuf,
     /// What happens.
-    pub course: Course,
+    pub mode: Mode,
     /// No nemesis begins after this time.
     pub limit: Option<Duration>,
     /// Decides.
@@ -125,9 +92,9 @@ pub struct Options {
     pub older: Option<PathBuf>,
 }
 
-/// What happens to a cluster.
+/// The topology and the faults of a run.
 #[derive(Clone, Debug)]
-pub enum Course {
+pub enum Mode {
     /// Faults of every kind; there is one scheduler.
     Everything {
         /// Kills of stores; everything else in proportion.
@@ -142,239 +109,310 @@ pub enum Course {
         /// The time from one to the next.
         every: Duration,
     },
+    /// Faults against a single process that runs the scheduler and the only store.
+    OneStore {
+        /// The kind of fault.
+        scenario: Scenario,
+        /// The number of faults.
+        rounds: u32,
+        /// The number of concurrent load tasks.
+        writers: u16,
+    },
 }
 
-impl Course {
-    fn schedulers(&self) -> usize {
-        match self {
-            Course::Everything { .. } => 1,
-            Course::Losses { .. } => 3,
+impl Options {
+    fn launch(&self) -> ClusterLaunch {
+        let (schedulers, stores, settings) = match self.mode {
+            Mode::Everything { .. } => (1, STORES, &SETTINGS[..]),
+            Mode::Losses { .. } => (3, STORES, &SETTINGS[..]),
+            Mode::OneStore { .. } => (0, 1, &[][..]),
+        };
+        let settings = settings.iter().map(ToString::to_string);
+        ClusterLaunch {
+            binary: self.binary.clone(),
+            older: self.older.clone(),
+            dir: self.dir.clone(),
+            schedulers,
+            stores,
+            has_spare: matches!(self.mode, Mode::Losses { .. }),
+            settings: settings.chain(self.settings.clone()).collect(),
         }
     }
 
-    fn every(&self) -> Duration {
-        match self {
-            Course::Everything { .. } => Duration::ZERO,
-            Course::Losses { every, .. } => *every,
+    fn plan(&self, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
+        let mut plan = match &self.mode {
+            Mode::Everything { kills, only } => plan(*kills, only, rng),
+            Mode::Losses { losses, .. } => plan_losses(*losses, rng),
+            Mode::OneStore { scenario, rounds, .. } => scenario.plan(*rounds, rng),
+        };
+        if self.older.is_some() {
+            plan.splice(0..0, Nemesis::UPGRADE);
+        }
+        plan
+    }
+
+    /// The range of the time between two faults, in milliseconds.
+    fn rest_ms(&self) -> (u64, u64) {
+        match self.mode {
+            Mode::OneStore { scenario: Scenario::Kill, .. } => (20, 500),
+            Mode::OneStore { scenario: Scenario::Pause, .. } => (50, 300),
+            Mode::OneStore { scenario: Scenario::PowerCut, .. } => (50, 800),
+            Mode::OneStore { scenario: Scenario::DiskFull, .. } => (100, 400),
+            Mode::Everything { .. } | Mode::Losses { .. } => (200, 800),
+        }
+    }
+
+    /// The size of each loop disk. A saturated store needs more space unless the run is meant to fill it.
+    fn disk_mib(&self) -> u64 {
+        if matches!(self.mode, Mode::OneStore { scenario: Scenario::PowerCut, .. }) {
+            2048
+        } else {
+            512
         }
     }
 }
 
-/// Runs it. What goes wrong is in the report. `progress` gets each event after it is over, and how many are planned.
-pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> ClusterReport {
-    let mut report = match options.course {
-        Course::Everything { kills, .. } => ClusterReport::new(options.seed, kills, 0),
-        Course::Losses { losses, .. } => ClusterReport::new(options.seed, 0, losses),
+/// Executes a run and returns its report, which includes any error. `progress` receives each finished event and the length
+/// of the plan.
+pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
+    let report = match options.mode {
+        Mode::Everything { kills, .. } => Report::new(options.seed, kills, 0),
+        Mode::Losses { losses, .. } => Report::new(options.seed, 0, losses),
+        Mode::OneStore { scenario, rounds, .. } => {
+            Report::one_store(options.seed, scenario, rounds)
+        }
     };
-    let ledgers = Ledgers::default();
-    let recorder = Recorder::new(ledgers.clone());
+    let monitor = Monitor::default();
+    let (recorder, txns) = (Recorder::new(monitor.clone()), TxnRecorder::new(monitor.clone()));
+    let (plan, last) = (Vec::new(), BTreeMap::new());
+    let mut run = Run { options, plan, report, recorder, txns, monitor, last, last_txns: None };
     let begin = Instant::now();
-    let txns = TxnRecorder::new(ledgers.clone());
-    let (last, last_txns) = (BTreeMap::new(), None);
-    let mut run = Run { recorder, txns, ledgers, last, last_txns };
-    let outcome = run.all(&options, &mut report, progress).await;
-    report.seconds = begin.elapsed().as_secs();
-    report.counts = run.recorder.counts();
-    report.txn_counts = run.txns.counts();
-    report.timestamps = run.ledgers.oracle().timestamps();
-    report.ids = run.ledgers.oracle().ids();
-    let judgement = run.recorder.judge(&run.last);
-    let of_txns = run.txns.judge(run.last_txns.as_ref());
-    let mut others: Vec<String> =
-        run.ledgers.model().violations().iter().map(ToString::to_string).collect();
-    if let Err(error) = outcome {
-        others.push(format!("{error:#}"));
-    }
-    if !judgement.violations.is_empty() || !others.is_empty() {
-        let text = format!("{}\n{}", judgement.violations.join("\n"), judgement.written_out);
-        // The violations themselves are in the report.
-        let _ = std::fs::write(options.dir.join("history.txt"), text);
-    }
-    if of_txns != TxnJudgement::default() || !others.is_empty() {
-        let _ = std::fs::write(options.dir.join("transactions.txt"), run.txns.written_out());
-    }
-    report.finish(judgement, &of_txns, &others);
-    report
+    let outcome = run.execute(&progress).await;
+    run.report.seconds = begin.elapsed().as_secs();
+    run.finish(outcome)
 }
 
 struct Run {
+    options: Options,
+    plan: Vec<Nemesis>,
+    report: Report,
     recorder: Recorder,
     txns: TxnRecorder,
-    ledgers: Ledgers,
-    /// What each raw key held at the end.
+    monitor: Monitor,
+    /// The final content of each raw key.
     last: BTreeMap<Bytes, Held>,
-    /// Who wrote last what each transactional key held at the end, and at which timestamp that was.
+    /// The timestamp of the final snapshot, and the last writer of each transactional key in it.
     last_txns: Option<(u64, BTreeMap<Key, Writer>)>,
 }
 
 impl Run {
-    async fn all(
-        &mut self,
-        options: &Options,
-        report: &mut ClusterReport,
-        progress: impl Fn(&Event, usize),
-    ) -> anyhow::Result<()> {
-        let mut rng = fastrand::Rng::with_seed(options.seed);
-        let mut settings: Vec<String> = SETTINGS.map(str::to_owned).into();
-        settings.extend_from_slice(&options.settings);
-        let launch = ClusterLaunch {
-            binary: options.binary.clone(),
-            older: options.older.clone(),
-            dir: options.dir.clone(),
-            schedulers: options.course.schedulers(),
-            stores: STORES,
-            has_spare: matches!(options.course, Course::Losses { .. }),
-            settings,
+    async fn execute(&mut self, progress: &impl Fn(&Event, usize)) -> anyhow::Result<()> {
+        let Some(mut stage) = self.start_nodes().await? else { return Ok(()) };
+        let outcome = if stage.cluster.is_one_store() {
+            self.test_one_store(&mut stage, progress).await
+        } else {
+            self.test_cluster(&mut stage, progress).await
         };
-        let mut cluster = Cluster::new(launch, &mut rng)?;
-        let mut plan = match &options.course {
-            Course::Everything { kills, only } => plan(*kills, only, &mut rng),
-            Course::Losses { losses, .. } => plan_losses(*losses, &mut rng),
-        };
-        if options.older.is_some() {
-            plan.splice(0..0, Nemesis::UPGRADE);
-        }
-        let mut disks = None;
-        if plan.iter().any(|nemesis| nemesis.needs_disks()) {
-            match Disks::create(&mut cluster) {
-                Ok(made) => disks = Some(made),
-                Err(why) => {
-                    let needs = Nemesis::ALL.into_iter().filter(|nemesis| nemesis.needs_disks());
-                    report.skipped = needs.map(|n| format!("{}: {why}", n.name())).collect();
-                    plan.retain(|nemesis| !nemesis.needs_disks());
-                }
-            }
-        }
-        let network = Network::start(&cluster).await?;
-        for place in cluster.places() {
-            cluster.start(place)?;
-            // Before it dials anybody.
-            network.know(&cluster);
-        }
-        cluster.ready().await?;
-
-        let endpoints = cluster.endpoints();
-        let dial = match options.course {
-            Course::Everything { .. } => patient,
-            // No store goes away: what one does not answer at once, it answers.
-            Course::Losses { .. } => TinykvDial::patient,
-        };
-        let clients = dial_all(&endpoints, options.seed, CLIENTS, dial).await?;
-        let probes = dial_all(&endpoints, options.seed, PROBES, impatient).await?;
-        let direct = dial_stores(&cluster, &clients[0]).await?;
-        let regions = Regions::default();
-        replicated(&clients[0], &regions).await?;
-        let mut watch = JoinSet::new();
-        watch.spawn(watch_regions(clients[0].clone(), regions.clone()));
-
-        let probe = Probe::of_writes(&probes);
-        let clock = Probe::of_timestamps(&probes, &self.ledgers);
-        let askers = Askers::start(&cluster, clients[0].cluster_id(), &self.ledgers)?;
-        if !probe.answers_within(SERVES_WITHIN).await {
-            bail!("a new cluster acknowledges no write for {SERVES_WITHIN:?}");
-        }
-        until(async || fill(&clients[0], &self.txns).await.map(Some))
-            .await
-            .context("the first transactions are not committed")?;
-        let begin = Instant::now();
-        let client = clients[0].clone();
-        let mut stage = Stage {
-            cluster,
-            network,
-            disks,
-            probe,
-            clock,
-            askers,
-            client,
-            direct,
-            regions,
-            rng,
-            begin,
-        };
-        let seed = stage.rng.u64(..);
-        let (recorder, ledgers) = (&self.recorder, &self.ledgers);
-        let load =
-            ClusterLoad::start(&clients, TASKS_PER_CLIENT, recorder, ledgers, Pace::CALM, seed);
-        let txn_load = TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, &self.txns, Pace::CALM, seed);
-        let readers = Readers::start(
-            &stage.direct,
-            &stage.regions,
-            recorder,
-            &self.txns,
-            &clients[0],
-            READERS_FROM,
-            seed,
-        );
-
-        let mut outcome = Ok(());
-        let mut next = begin;
-        for nemesis in &plan {
-            if options.limit.is_some_and(|limit| limit < begin.elapsed()) {
-                break;
-            }
-            match stage.rest(next).await {
-                Ok(gap) => report.rested(gap),
-                Err(error) => {
-                    outcome = Err(error);
-                    break;
-                }
-            }
-            next = Instant::now() + options.course.every();
-            match stage.execute(*nemesis).await {
-                Ok(event) => {
-                    progress(&event, plan.len());
-                    report.executed(*nemesis, event);
-                }
-                Err(error) => {
-                    outcome = Err(error.context(format!("{} failed", nemesis.name())));
-                    break;
-                }
-            }
-        }
-        let mut failed = load.stop().await;
-        failed.add(txn_load.stop().await);
-        report.failed(failed);
-        report.direct_reads = readers.stop().await;
-        report.regions = stage.regions.count();
-        if outcome.is_err() {
-            let tails = stage.cluster.log_tails();
-            return outcome.with_context(|| tails);
-        }
-        self.read_everything(&clients[0], &stage, report).await?;
-        // Whatever clients that died have left is ended by this.
-        let last = until(async || look(&clients[0], &self.txns, Look::Batch).await.map(Some)).await;
-        self.last_txns = Some(last.context("cannot read what transactions left")?);
-        for place in stage.cluster.stores() {
-            stage.cluster.stop(place).await?;
-        }
-        for place in stage.cluster.schedulers() {
-            stage.cluster.stop(place).await?;
+        stage.stop_load().await;
+        self.report.failed(stage.failures.clone());
+        outcome.with_context(|| stage.cluster.log_tails())?;
+        for node_id in [stage.cluster.stores(), stage.cluster.schedulers()].concat() {
+            stage.cluster.stop(node_id).await?;
         }
         Ok(())
     }
 
-    /// Reads every key: from its leader, which is what must be there, and from every replica.
-    async fn read_everything(
+    /// Plans the faults and starts the nodes. Returns `None` if the run is skipped on this machine.
+    async fn start_nodes(&mut self) -> anyhow::Result<Option<Stage>> {
+        let mut rng = fastrand::Rng::with_seed(self.options.seed);
+        self.plan = self.options.plan(&mut rng);
+        let mut cluster = Cluster::new(self.options.launch())?;
+        let disks = self.create_disks(&mut cluster);
+        if self.report.is_skipped() {
+            return Ok(None);
+        }
+        let network = Network::start(&cluster).await?;
+        for node_id in cluster.node_ids() {
+            cluster.start(node_id)?;
+            // The proxies must know the process before it opens a connection.
+            network.know(&cluster);
+        }
+        let starts = vec![millis(cluster.ready().await?)];
+        let mut clients =
+            dial_all(&cluster.endpoints(), self.options.seed, 1, self.dialer()).await?;
+        Ok(Some(Stage {
+            cluster,
+            network,
+            disks,
+            probe: Probe::default(),
+            clock: Probe::default(),
+            client: clients.remove(0),
+            direct: Vec::new(),
+            regions: Regions::default(),
+            recorder: self.recorder.clone(),
+            monitor: self.monitor.clone(),
+            load: None,
+            failures: Tally::default(),
+            writers: if let Mode::OneStore { writers, .. } = self.options.mode {
+                writers
+            } else {
+                0
+            },
+            starts,
+            rng,
+            begin: Instant::now(),
+        }))
+    }
+
+    /// Creates loop disks if the plan needs them. If the machine forbids that, drops those faults from the plan.
+    fn create_disks(&mut self, cluster: &mut Cluster) -> Option<Disks> {
+        let needs: BTreeSet<_> =
+            self.plan.iter().filter(|n| n.needs_disks()).map(|n| n.name()).collect();
+        if needs.is_empty() {
+            return None;
+        }
+        let disks = Disks::create(cluster, self.options.disk_mib());
+        if let Err(why) = &disks {
+            self.report.skipped = needs.iter().map(|name| format!("{name}: {why}")).collect();
+            self.plan.retain(|nemesis| !nemesis.needs_disks());
+        }
+        disks.ok()
+    }
+
+    /// Clients switch to another store after a short timeout only where a store can fail and has replicas.
+    fn dialer(&self) -> fn(u64) -> TinykvDial {
+        if matches!(self.options.mode, Mode::Everything { .. }) {
+            patient
+        } else {
+            TinykvDial::patient
+        }
+    }
+
+    async fn test_one_store(
         &mut self,
-        client: &Tinykv,
-        stage: &Stage,
-        report: &mut ClusterReport,
+        stage: &mut Stage,
+        progress: &impl Fn(&Event, usize),
     ) -> anyhow::Result<()> {
+        stage.start_one_store_load();
+        self.inject_faults(stage, progress).await?;
+        stage.crash().await?;
+        stage.recover().await.context("after the last round")?;
+        self.report.started(stage.starts.clone());
+        Ok(())
+    }
+
+    async fn test_cluster(
+        &mut self,
+        stage: &mut Stage,
+        progress: &impl Fn(&Event, usize),
+    ) -> anyhow::Result<()> {
+        let client = stage.client.clone();
+        let other_seed = self.options.seed.wrapping_add(1);
+        let mut clients =
+            dial_all(&stage.cluster.endpoints(), other_seed, CLIENTS - 1, self.dialer()).await?;
+        clients.insert(0, client.clone());
+        stage.direct = dial_stores(&stage.cluster, &client).await?;
+        replicated(&client, &stage.regions).await?;
+        let mut watch = JoinSet::new();
+        watch.spawn(watch_regions(client.clone(), stage.regions.clone()));
+        stage.start_probes(
+            &dial_all(&stage.cluster.endpoints(), other_seed, PROBES, impatient).await?,
+        );
+        let _askers = Askers::start(&stage.cluster, client.cluster_id(), &self.monitor)?;
+        if !stage.probe.answers_within(SERVES_WITHIN).await {
+            bail!("a new cluster acknowledges no write for {SERVES_WITHIN:?}");
+        }
+        until(async || fill(&client, &self.txns).await.map(Some))
+            .await
+            .context("the first transactions are not committed")?;
+
+        stage.begin = Instant::now();
+        let (seed, recorder, txns) = (stage.rng.u64(..), &self.recorder, &self.txns);
+        let load = RawLoad::start(
+            &clients,
+            TASKS_PER_CLIENT,
+            recorder,
+            &self.monitor,
+            Profile::CALM,
+            seed,
+        );
+        let txn_load = TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, txns, Profile::CALM, seed);
+        let readers = Readers::start(
+            &stage.direct,
+            &stage.regions,
+            recorder,
+            txns,
+            &client,
+            READERS_FROM,
+            seed,
+        );
+        let outcome = self.inject_faults(stage, progress).await;
+        stage.failures.add(load.stop().await);
+        stage.failures.add(txn_load.stop().await);
+        self.report.direct_reads = readers.stop().await;
+        self.report.regions = stage.regions.count();
+        outcome?;
+
+        self.last = read_back(&client, &self.recorder, Pending::MayApply).await?;
         for key in self.recorder.keys() {
-            let begun = self.recorder.begin(LAST_READER, &key, Action::Read);
-            let found = client
-                .get(key.clone())
-                .await
-                .map_err(|failure| anyhow!("cannot read at the end: {failure}"))?;
-            if let Some(held) = self.recorder.read(begun, found.as_deref()) {
-                self.last.insert(key.clone(), held);
-            }
             for store in &stage.direct {
                 self.read_replica(store, &stage.regions, &key).await?;
-                report.replica_reads += 1;
+                self.report.replica_reads += 1;
             }
         }
+        // This read also resolves the locks of clients that died.
+        let last = until(async || look(&client, &self.txns, Look::Batch).await.map(Some)).await;
+        self.last_txns = Some(last.context("cannot read what transactions left")?);
         Ok(())
+    }
+
+    async fn inject_faults(
+        &mut self,
+        stage: &mut Stage,
+        progress: &impl Fn(&Event, usize),
+    ) -> anyhow::Result<()> {
+        let mut next = stage.begin;
+        for nemesis in &self.plan {
+            if self.options.limit.is_some_and(|limit| limit < stage.begin.elapsed()) {
+                break;
+            }
+            self.report.rested(stage.rest(next, self.options.rest_ms()).await?);
+            if let Mode::Losses { every, .. } = self.options.mode {
+                next = Instant::now() + every;
+            }
+            let event = stage
+                .execute(*nemesis)
+                .await
+                .with_context(|| format!("{} failed", nemesis.name()))?;
+            progress(&event, self.plan.len());
+            self.report.executed(*nemesis, event);
+        }
+        Ok(())
+    }
+
+    /// Checks the histories and completes the report. A failed run also writes the histories to its directory.
+    fn finish(self, outcome: anyhow::Result<()>) -> Report {
+        let mut report = self.report;
+        report.counts = self.recorder.counts();
+        report.txn_counts = self.txns.counts();
+        report.timestamps = self.monitor.oracle().timestamps();
+        report.ids = self.monitor.oracle().ids();
+        let judgement = self.recorder.judge(&self.last);
+        let of_txns = self.txns.judge(self.last_txns.as_ref());
+        let mut others: Vec<String> =
+            self.monitor.violations().iter().map(ToString::to_string).collect();
+        others.extend(outcome.err().map(|error| format!("{error:#}")));
+        // A failed write loses only detail, because the report lists the violations.
+        if !judgement.violations.is_empty() || !others.is_empty() {
+            let text = format!("{}\n{}", judgement.violations.join("\n"), judgement.written_out);
+            let _ = std::fs::write(self.options.dir.join("history.txt"), text);
+        }
+        if of_txns != TxnJudgement::default() || !others.is_empty() {
+            let _ =
+                std::fs::write(self.options.dir.join("transactions.txt"), self.txns.written_out());
+        }
+        report.finish(judgement, &of_txns, &others);
+        report
     }
 
     async fn read_replica(
@@ -386,7 +424,7 @@ impl Run {
         let begin = Instant::now();
         loop {
             let region = regions.of(RAW, key).context("a key without a region")?;
-            let begun = self.recorder.begin(LAST_READER, key, Action::Read);
+            let begun = self.recorder.begin(HARNESS_TASK, key, Action::Read);
             match store.get(&region, key.clone(), ReadAs::Replica, SERVES_WITHIN).await {
                 Ok(found) => {
                     self.recorder.read(begun, found.as_deref());
@@ -396,102 +434,11 @@ impl Run {
                 Err(failure) => {
                     self.recorder.failed(begun, &failure);
                     if SERVES_WITHIN < begin.elapsed() {
-                        bail!("{} gives no read of a replica at the end: {failure}", store.place);
+                        bail!("{} gives no read of a replica at the end: {failure}", store.node_id);
                     }
                 }
             }
             sleep(LOOK_AGAIN).await;
         }
     }
-}
-
-/// How often something is asked for again while it is not there yet.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-
-/// How often the scheduler is asked for its regions.
-const WATCH_EVERY: Duration = Duration::from_millis(250);
-
-/// A client that gives a write up when its store does not answer for seconds.
-fn patient(seed: u64) -> TinykvDial {
-    TinykvDial { seed, timeout: Duration::from_secs(10), attempt: Duration::from_secs(2) }
-}
-
-/// A client that soon tries again: what it can't write at once is not available.
-fn impatient(seed: u64) -> TinykvDial {
-    let soon = Duration::from_millis(250);
-    TinykvDial { seed, timeout: soon, attempt: soon }
-}
-
-async fn dial_all(
-    endpoints: &str,
-    seed: u64,
-    count: u64,
-    dial: fn(u64) -> TinykvDial,
-) -> anyhow::Result<Vec<Tinykv>> {
-    let mut clients = Vec::new();
-    for number in 0..count {
-        let client = dial(seed.wrapping_add(number)).dial(endpoints).await;
-        clients.push(client.map_err(|failure| anyhow!("cannot connect: {failure}"))?);
-    }
-    Ok(clients)
-}
-
-async fn dial_stores(cluster: &Cluster, client: &Tinykv) -> anyhow::Result<Vec<Direct>> {
-    let known = until(async || {
-        let stores = client.stores().await?;
-        Ok((stores.len() == cluster.stores().len()).then_some(stores))
-    })
-    .await
-    .context("the scheduler does not know the stores")?;
-    let mut direct = Vec::new();
-    for place in cluster.stores() {
-        let node = cluster.node(place);
-        let info = known.iter().find(|store| store.address == node.advertised);
-        let info = info.with_context(|| format!("the scheduler does not know {place}"))?;
-        direct.push(Direct::new(place, info.id.0, &node.addr)?);
-    }
-    Ok(direct)
-}
-
-/// Waits until every region has a replica on every store.
-async fn replicated(client: &Tinykv, regions: &Regions) -> anyhow::Result<()> {
-    let found = until(async || {
-        let found = client.regions().await?;
-        let is_done = !found.is_empty()
-            && found.iter().all(|info| {
-                info.region.peers.len() == STORES
-                    && info.leader.is_some()
-                    && info.pending.is_empty()
-            });
-        Ok(is_done.then_some(found))
-    })
-    .await
-    .context("the regions do not get their replicas")?;
-    regions.set(found.into_iter().map(|info| info.region).collect());
-    Ok(())
-}
-
-async fn watch_regions(client: Tinykv, regions: Regions) {
-    loop {
-        sleep(WATCH_EVERY).await;
-        // Without the scheduler, what was known before is all there is.
-        if let Ok(found) = client.regions().await {
-            regions.set(found.into_iter().map(|info| info.region).collect());
-        }
-    }
-}
-
-/// Asks again and again, for as long as a cluster may take to serve.
-async fn until<T>(mut ask: impl AsyncFnMut() -> Answer<Option<T>>) -> anyhow::Result<T> {
-    let begin = Instant::now();
-    let mut last = "not yet".to_owned();
-    while begin.elapsed() < SERVES_WITHIN {
-        match ask().await {
-            Ok(Some(found)) => return Ok(found),
-            Ok(None) => {}
-            Err(failure) => last = failure.to_string(),
-        }
-        sleep(LOOK_AGAIN).await;
-    }
-    bail!("after {SERVES_WITHIN:?}: {last}")
 }

@@ -1,27 +1,27 @@
 //! The cluster under load, and what is done to it.
 //!
 //! Each nemesis ends when all nodes run, all links are open, and a write that began afterwards was acknowledged; that
-//! this takes no longer than [`SERVES_WITHIN`] is part of the proof. Nothing is taken for executed before that.
+//! this takes no longer than `SERVES_WITHIN` is part of the proof. Nothing is taken for executed before that.
 
-use std::time::Duration;
+use std::{process::ExitStatus, time::Duration};
 
 use anyhow::{Context, bail};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{
-    askers::Askers,
+use crate::{
+    cluster::{Cluster, NodeId, Version},
+    connect::SERVES_WITHIN,
+    dial::Tinykv,
     direct::{Direct, RAW, ReadAs, Regions},
     disks::Disks,
+    history::Recorder,
+    load::{RawLoad, Tally},
+    monitor::Monitor,
     nemesis::{Nemesis, partition},
     network::{Flow, Network},
     probe::{PROBE_KEY, Probe},
-    processes::{Cluster, Place, Version},
     report::Event,
 };
-use crate::dial::Tinykv;
-
-/// How soon a cluster without faults must acknowledge a write.
-pub const SERVES_WITHIN: Duration = Duration::from_secs(30);
 
 /// How long a store may take to say whether it leads.
 const LEADS_WITHIN: Duration = Duration::from_millis(500);
@@ -30,38 +30,63 @@ const LEADS_WITHIN: Duration = Duration::from_millis(500);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// How long a node whose disk fails, or which was sent away, may go on.
-pub(super) const STOPS_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const STOPS_WITHIN: Duration = Duration::from_secs(15);
 
 /// The delay of slow links.
 const SLOW_MS: std::ops::Range<u64> = 20..200;
 
-/// Everything that runs.
+/// The nodes, clients and checkers of a run.
 pub struct Stage {
     /// The processes.
     pub cluster: Cluster,
-    /// What is between them.
+    /// The proxies between the processes.
     pub network: Network,
-    /// What is below them, where that is permitted.
+    /// The stores' loop disks, if the plan needs them.
     pub disks: Option<Disks>,
-    /// Measures how long nothing can be written.
+    /// Measures how long writes are unavailable.
     pub probe: Probe,
-    /// Measures how long there are no timestamps.
+    /// Measures how long timestamps are unavailable.
     pub clock: Probe,
-    /// Ask each scheduler whether it leads or not.
-    pub askers: Askers,
-    /// Whom the scheduler's members are asked through.
+    /// The client for the harness's own requests.
     pub client: Tinykv,
-    /// A connection to each store, in the order of their places.
+    /// A direct connection to each store. Empty in one-store mode.
     pub direct: Vec<Direct>,
-    /// The regions.
+    /// The last known regions. Empty in one-store mode.
     pub regions: Regions,
-    /// Decides.
+    /// The history of raw operations.
+    pub recorder: Recorder,
+    /// Checks IDs and timestamps.
+    pub monitor: Monitor,
+    /// The raw load, while it runs.
+    pub load: Option<RawLoad>,
+    /// The failures of all raw loads that were stopped.
+    pub failures: Tally,
+    /// The number of load tasks in one-store mode.
+    pub writers: u16,
+    /// Startup times in one-store mode, in milliseconds.
+    pub starts: Vec<u64>,
+    /// Picks victims and delays.
     pub rng: fastrand::Rng,
     /// When the load began.
     pub begin: Instant,
 }
 
 impl Stage {
+    /// Starts the write probe and the timestamp probe on `clients`.
+    pub(crate) fn start_probes(&mut self, clients: &[Tinykv]) {
+        self.probe.start_writes(clients);
+        self.clock.start_timestamps(clients, &self.monitor);
+    }
+
+    /// Stops the raw load and the probes. Operations in flight stay pending.
+    pub(crate) async fn stop_load(&mut self) {
+        self.probe.stop().await;
+        self.clock.stop().await;
+        if let Some(load) = self.load.take() {
+            self.failures.add(load.stop().await);
+        }
+    }
+
     /// Executes a nemesis.
     ///
     /// # Errors
@@ -82,11 +107,11 @@ impl Stage {
             Nemesis::KillAll => self.kill(&self.cluster.stores()).await?,
             Nemesis::Pause => {
                 let store = self.any_store();
-                self.pause(store).await?
+                self.pause(store, 4000).await?
             }
             Nemesis::PauseLeader => {
                 let leader = self.leader().await?;
-                self.pause(leader).await?
+                self.pause(leader, 4000).await?
             }
             Nemesis::KillScheduler => self.kill_scheduler().await?,
             Nemesis::RollingRestart => self.rolling_restart().await?,
@@ -106,6 +131,14 @@ impl Stage {
             | Nemesis::CutLeadingScheduler => self.lose_leading_scheduler(nemesis).await?,
             Nemesis::ReplaceSchedulers => self.replace_schedulers().await?,
             Nemesis::DrainStore => self.drain_store().await?,
+            Nemesis::KillUnderLoad => self.kill_under_load().await?,
+            Nemesis::KillDuringStartup => self.kill_during_startup().await?,
+            Nemesis::PauseUnderLoad => self.pause_under_load().await?,
+            Nemesis::PowerCutUnderLoad
+            | Nemesis::PowerCutAfterLoad
+            | Nemesis::PowerCutDuringStartup => self.power_cut_one_store(nemesis).await?,
+            Nemesis::DiskNearlyFull => self.disk_nearly_full().await?,
+            Nemesis::DiskCompletelyFull => self.disk_completely_full().await?,
         };
         self.serves().await.with_context(|| format!("after {} {whom}", nemesis.name()))?;
         Ok(Event {
@@ -118,38 +151,38 @@ impl Stage {
         })
     }
 
-    /// A time without faults between two of them, which lasts until `next` or only a moment. Returns the longest time in it
+    /// Runs the load without faults for `from` to `to` milliseconds, and at least until `next`. Returns the longest time
     /// without an acknowledged write, in milliseconds.
     ///
     /// # Errors
     /// See `Stage::serves`.
-    pub async fn rest(&mut self, next: Instant) -> anyhow::Result<u64> {
+    pub async fn rest(&mut self, next: Instant, (from, to): (u64, u64)) -> anyhow::Result<u64> {
         self.probe.open_window();
-        sleep(self.moment(200, 800)).await;
+        sleep(self.moment(from, to)).await;
         sleep_until(next).await;
         // What comes is not to be blamed for what was before.
         self.serves().await.context("without a fault")?;
         Ok(millis(self.probe.longest_gap()))
     }
 
-    pub(super) fn any_store(&mut self) -> Place {
+    pub(crate) fn any_store(&mut self) -> NodeId {
         let stores = self.cluster.stores();
         stores[self.rng.usize(0..stores.len())]
     }
 
-    pub(super) fn moment(&mut self, from: u64, to: u64) -> Duration {
+    pub(crate) fn moment(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_millis(self.rng.u64(from..to))
     }
 
     /// The store that leads the probe's region: the one that reads there as leader.
-    async fn leader(&self) -> anyhow::Result<Place> {
+    async fn leader(&self) -> anyhow::Result<NodeId> {
         let begin = Instant::now();
         while begin.elapsed() < SERVES_WITHIN {
             if let Some(region) = self.regions.of(RAW, &PROBE_KEY) {
                 for store in &self.direct {
                     let read = store.get(&region, PROBE_KEY, ReadAs::Leader, LEADS_WITHIN);
                     if read.await.is_ok() {
-                        return Ok(store.place);
+                        return Ok(store.node_id);
                     }
                 }
             }
@@ -159,7 +192,7 @@ impl Stage {
     }
 
     /// Waits until nodes that were started are ready, a write is acknowledged, and there is a timestamp.
-    pub(super) async fn serves(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn serves(&mut self) -> anyhow::Result<()> {
         self.network.know(&self.cluster);
         self.cluster.ready().await?;
         if !self.probe.answers_within(SERVES_WITHIN).await {
@@ -175,27 +208,27 @@ impl Stage {
         Ok(())
     }
 
-    pub(super) fn start(&mut self, places: &[Place]) -> anyhow::Result<()> {
-        for place in places {
-            self.cluster.start(*place)?;
+    pub(crate) fn start(&mut self, node_ids: &[NodeId]) -> anyhow::Result<()> {
+        for node_id in node_ids {
+            self.cluster.start(*node_id)?;
         }
         self.network.know(&self.cluster);
         Ok(())
     }
 
-    async fn kill(&mut self, places: &[Place]) -> anyhow::Result<String> {
-        self.cluster.kill(places)?;
+    async fn kill(&mut self, node_ids: &[NodeId]) -> anyhow::Result<String> {
+        self.cluster.kill(node_ids)?;
         sleep(self.moment(100, 2500)).await;
-        self.start(places)?;
-        Ok(names(places))
+        self.start(node_ids)?;
+        Ok(names(node_ids))
     }
 
-    async fn pause(&mut self, place: Place) -> anyhow::Result<String> {
-        self.cluster.process(place)?.pause()?;
-        let moment = self.moment(500, 4000);
+    pub(crate) async fn pause(&mut self, node_id: NodeId, max_ms: u64) -> anyhow::Result<String> {
+        self.cluster.process(node_id)?.pause()?;
+        let moment = self.moment(500, max_ms);
         sleep(moment).await;
-        self.cluster.process(place)?.resume()?;
-        Ok(format!("{place} for {} ms", moment.as_millis()))
+        self.cluster.process(node_id)?.resume()?;
+        Ok(format!("{node_id} for {} ms", moment.as_millis()))
     }
 
     async fn kill_scheduler(&mut self) -> anyhow::Result<String> {
@@ -212,9 +245,9 @@ impl Stage {
     }
 
     async fn rolling_restart(&mut self) -> anyhow::Result<String> {
-        for place in self.cluster.stores() {
-            self.cluster.stop(place).await?;
-            self.start(&[place])?;
+        for node_id in self.cluster.stores() {
+            self.cluster.stop(node_id).await?;
+            self.start(&[node_id])?;
             self.serves().await?;
             // Others may be restarted when this one has what they have.
             sleep(self.moment(300, 600)).await;
@@ -239,69 +272,81 @@ impl Stage {
         Ok(partition.name)
     }
 
-    async fn power_cut(&mut self, places: &[Place]) -> anyhow::Result<String> {
+    async fn power_cut(&mut self, node_ids: &[NodeId]) -> anyhow::Result<String> {
         // Dead before the disk is: while a file system is shut down, a sync that is under way may return success for
         // nothing (docs/TESTING.md), and a store that lives would say so to the others.
-        self.cluster.kill(places)?;
-        let disks = self.disks.as_mut().context("no disks")?;
-        for place in places {
-            disks.cut_power(*place)?;
+        self.cluster.kill(node_ids)?;
+        let disks = self.disks()?;
+        for node_id in node_ids {
+            disks.cut_power(*node_id)?;
         }
-        for place in places {
-            disks.remount(*place)?;
+        for node_id in node_ids {
+            disks.remount(*node_id)?;
         }
         sleep(self.moment(100, 1500)).await;
-        self.start(places)?;
-        Ok(names(places))
+        self.start(node_ids)?;
+        Ok(names(node_ids))
     }
 
     async fn sync_failure(&mut self) -> anyhow::Result<String> {
-        let place = if self.rng.bool() { self.leader().await? } else { self.any_store() };
+        let node_id = if self.rng.bool() { self.leader().await? } else { self.any_store() };
         // While it stands still no sync is under way that could return success for nothing.
-        let process = self.cluster.process(place)?;
+        let process = self.cluster.process(node_id)?;
         process.pause()?;
         process.stands_still(STOPS_WITHIN).await?;
-        self.disks.as_mut().context("no disks")?.cut_power(place)?;
-        let process = self.cluster.process(place)?;
-        process.resume()?;
-        let Some(status) = process.ended(STOPS_WITHIN).await? else {
-            bail!("{place} still runs {STOPS_WITHIN:?} after its disk failed");
+        self.disks()?.cut_power(node_id)?;
+        self.cluster.process(node_id)?.resume()?;
+        let status = self.await_exit_on_disk_failure(node_id).await?;
+        self.disks()?.remount(node_id)?;
+        self.start(&[node_id])?;
+        Ok(format!("{node_id} ({status})"))
+    }
+
+    /// Waits for a store whose disk has failed to exit with an error.
+    pub(crate) async fn await_exit_on_disk_failure(
+        &mut self,
+        node_id: NodeId,
+    ) -> anyhow::Result<ExitStatus> {
+        let Some(status) = self.cluster.process(node_id)?.ended(STOPS_WITHIN).await? else {
+            bail!("{node_id} still runs {STOPS_WITHIN:?} after its disk failed");
         };
         if status.success() {
-            bail!("{place} ended with {status} although its disk failed");
+            bail!("{node_id} ended with {status} although its disk failed");
         }
         // What is left of it is an exit status.
-        self.cluster.forget(place);
-        self.disks.as_mut().context("no disks")?.remount(place)?;
-        self.start(&[place])?;
-        Ok(format!("{place} ({status})"))
+        self.cluster.forget(node_id);
+        Ok(status)
+    }
+
+    pub(crate) fn disks(&mut self) -> anyhow::Result<&mut Disks> {
+        self.disks.as_mut().context("the stores have no loop disks")
     }
 
     async fn disk_full(&mut self) -> anyhow::Result<String> {
-        let place = if self.rng.bool() { self.leader().await? } else { self.any_store() };
+        let node_id = if self.rng.bool() { self.leader().await? } else { self.any_store() };
         let to_the_last_byte = self.rng.u32(0..3) == 0;
-        let disks = self.disks.as_mut().context("no disks")?;
-        disks.fill(place, to_the_last_byte)?;
+        let disks = self.disks()?;
+        disks.fill(node_id, to_the_last_byte)?;
         sleep(self.moment(1000, 3000)).await;
         let mut how = if to_the_last_byte { "to the last byte" } else { "nearly" }.to_owned();
-        let ended = self.cluster.process(place)?.ended(Duration::ZERO).await?;
+        let ended = self.cluster.process(node_id)?.ended(Duration::ZERO).await?;
         if let Some(status) = ended {
             // It may stop rather than write half of something; with a little space it must not.
             if !to_the_last_byte {
-                bail!("{place} ended with {status} although its disk has some space");
+                bail!("{node_id} ended with {status} although its disk has some space");
             }
             how = format!("{how}, ended with {status}");
-            self.cluster.forget(place);
+            self.cluster.forget(node_id);
         } else if self.rng.bool() {
             // A start needs no space either, or at least says so.
-            self.cluster.kill(&[place])?;
+            self.cluster.kill(&[node_id])?;
             how += ", killed";
         }
-        self.disks.as_mut().context("no disks")?.free(place)?;
-        if !self.cluster.runs(place) {
-            self.start(&[place])?;
+        self.disks()?.free(node_id)?;
+        if !self.cluster.runs(node_id) {
+            self.start(&[node_id])?;
         }
-        Ok(format!("{place} {how}"))
+        Ok(format!("{node_id} {how}"))
     }
 }
 
@@ -309,19 +354,20 @@ impl Stage {
 impl Stage {
     /// Exchanges the program of every node, one after the other in any order, in good order or by force.
     async fn exchange(&mut self, version: Version) -> anyhow::Result<String> {
-        let mut places = self.cluster.places();
-        self.rng.shuffle(&mut places);
-        for place in &places {
-            match self.rng.bool() {
-                true => self.cluster.stop(*place).await?,
-                false => self.cluster.kill(&[*place])?,
+        let mut node_ids = self.cluster.node_ids();
+        self.rng.shuffle(&mut node_ids);
+        for node_id in &node_ids {
+            if self.rng.bool() {
+                self.cluster.stop(*node_id).await?;
+            } else {
+                self.cluster.kill(&[*node_id])?;
             }
-            self.cluster.node_mut(*place).version = version;
-            self.start(&[*place])?;
-            self.serves().await.with_context(|| format!("{place} has another version"))?;
+            self.cluster.node_mut(*node_id).version = version;
+            self.start(&[*node_id])?;
+            self.serves().await.with_context(|| format!("{node_id} has another version"))?;
             sleep(self.moment(500, 2000)).await;
         }
-        Ok(names(&places))
+        Ok(names(&node_ids))
     }
 
     /// Raises the feature level, and sees that a store of the older version is refused and does no harm.
@@ -334,24 +380,24 @@ impl Stage {
             }
             sleep(self.moment(300, 600)).await;
         }
-        let place = self.any_store();
-        self.cluster.stop(place).await?;
-        self.cluster.node_mut(place).version = Version::Older;
-        self.start(&[place])?;
-        let Some(status) = self.cluster.process(place)?.ended(STOPS_WITHIN).await? else {
-            bail!("{place} runs with an older version than the cluster's feature level has");
+        let node_id = self.any_store();
+        self.cluster.stop(node_id).await?;
+        self.cluster.node_mut(node_id).version = Version::Older;
+        self.start(&[node_id])?;
+        let Some(status) = self.cluster.process(node_id)?.ended(STOPS_WITHIN).await? else {
+            bail!("{node_id} runs with an older version than the cluster's feature level has");
         };
-        self.cluster.forget(place);
-        self.cluster.node_mut(place).version = Version::Newer;
-        self.start(&[place])?;
-        Ok(format!("{place} was refused with the older version ({status})"))
+        self.cluster.forget(node_id);
+        self.cluster.node_mut(node_id).version = Version::Newer;
+        self.start(&[node_id])?;
+        Ok(format!("{node_id} was refused with the older version ({status})"))
     }
 }
 
-fn names(places: &[Place]) -> String {
-    places.iter().map(Place::to_string).collect::<Vec<_>>().join(" ")
+fn names(node_ids: &[NodeId]) -> String {
+    node_ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ")
 }
 
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -13,8 +13,8 @@ use check::transactions::{Judgement, Key, NOBODY, Transactions, Writer};
 
 use crate::{
     kv::Failure,
-    load::Ledgers,
-    model::{Content, Violation, decode, value_of},
+    monitor::{Monitor, Violation},
+    values::{decode, value_of},
 };
 
 /// Between these money moves; their sum never changes.
@@ -52,11 +52,11 @@ impl Held {
     fn read(number: Key, found: Option<&[u8]>) -> Result<Held, Violation> {
         let Some(bytes) = found else { return Ok(Held { writer: NOBODY, amount: 0 }) };
         let key = key(number);
-        let damaged = || Violation::Damaged { key: key.clone(), len: bytes.len() };
+        let damaged = || Violation::Corrupt { key: key.clone(), len: bytes.len() };
         let (amount, rest) = bytes.split_first_chunk::<8>().ok_or_else(damaged)?;
         let name: Bytes = [&key[..], amount].concat().into();
         match decode(&name, Some(rest)) {
-            Ok(Content::Write(writer)) => Ok(Held { writer, amount: i64::from_be_bytes(*amount) }),
+            Ok(Some(writer)) => Ok(Held { writer, amount: i64::from_be_bytes(*amount) }),
             _ => Err(damaged()),
         }
     }
@@ -86,13 +86,13 @@ struct State {
 pub struct TxnRecorder {
     state: Arc<Mutex<State>>,
     /// Takes violations that show at once.
-    ledgers: Ledgers,
+    monitor: Monitor,
 }
 
 impl TxnRecorder {
-    /// An empty history. What shows at once is reported to `ledgers`.
-    pub fn new(ledgers: Ledgers) -> TxnRecorder {
-        TxnRecorder { state: Arc::default(), ledgers }
+    /// An empty history. What shows at once is reported to `monitor`.
+    pub fn new(monitor: Monitor) -> TxnRecorder {
+        TxnRecorder { state: Arc::default(), monitor }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -120,7 +120,7 @@ impl TxnRecorder {
     /// violation, if nobody wrote such bytes.
     pub fn held(&self, number: Key, found: Option<&[u8]>) -> Option<Held> {
         let held = Held::read(number, found);
-        held.map_err(|violation| self.ledgers.model().report(violation)).ok()
+        held.map_err(|violation| self.monitor.report(violation)).ok()
     }
 
     /// What the key `number` held at `ts`.
@@ -180,7 +180,7 @@ impl TxnRecorder {
 
     /// Takes note of something that is wrong by itself.
     pub fn report(&self, what: String) {
-        self.ledgers.model().report(Violation::Misbehaved(what));
+        self.monitor.report(Violation::Misbehaved(what));
     }
 
     /// How much was done so far.
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn money_that_comes_from_nowhere_is_an_anomaly() {
-        let recorder = TxnRecorder::new(Ledgers::default());
+        let recorder = TxnRecorder::new(Monitor::default());
         let writer = recorder.begin(0, 1);
         let changes: Vec<(Key, Writer)> = (0..KEYS).map(|number| (number, NOBODY)).collect();
         recorder.sent(writer, &changes);

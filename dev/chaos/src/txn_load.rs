@@ -17,13 +17,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{
-    load::Pace,
-    txn_history::{ACCOUNTS, AMOUNT, Held, KEYS, TxnRecorder, key},
-};
 use crate::{
     kv::{Answer, Failure},
-    load::Tally,
+    load::{Profile, Tally},
+    txn_history::{ACCOUNTS, AMOUNT, Held, KEYS, TxnRecorder, key},
     txns::{CommitMode, Locking, Look, Txn, Txns},
 };
 
@@ -62,7 +59,7 @@ impl TxnLoad {
         clients: &[T],
         tasks_per_client: u16,
         recorder: &TxnRecorder,
-        pace: Pace,
+        profile: Profile,
         seed: u64,
     ) -> TxnLoad {
         let (stop, stopped) = watch::channel(false);
@@ -71,7 +68,7 @@ impl TxnLoad {
         for client in clients {
             for _ in 0..tasks_per_client {
                 let (txns, recorder, rng) = (client.clone(), recorder.clone(), seeds.fork());
-                let task = Task { txns, recorder, pace, rng, stopped: stopped.clone() };
+                let task = Task { txns, recorder, profile, rng, stopped: stopped.clone() };
                 tasks.spawn(task.run());
             }
         }
@@ -183,7 +180,7 @@ async fn let_go<T: Txns>(
 struct Task<T> {
     txns: T,
     recorder: TxnRecorder,
-    pace: Pace,
+    profile: Profile,
     rng: fastrand::Rng,
     stopped: watch::Receiver<bool>,
 }
@@ -210,7 +207,7 @@ impl<T: Txns> Task<T> {
             };
             let has_failed = result.is_err();
             tally.take(result, &self.stopped);
-            self.pace.pause(&mut self.rng, &mut self.stopped, has_failed).await;
+            self.profile.pause(&mut self.rng, &mut self.stopped, has_failed).await;
         }
         tally
     }
@@ -331,18 +328,18 @@ mod tests {
 
     use super::*;
     use crate::{
-        load::Ledgers,
+        monitor::Monitor,
         txns::fake::{FakeTxns, Fault},
     };
 
     /// Loads a fake with `fault` until much was done, looks at everything, and asks the judge.
     async fn judge(fault: Fault) -> (TxnRecorder, Judgement) {
         let txns = FakeTxns::new(fault);
-        let ledgers = Ledgers::default();
-        let recorder = TxnRecorder::new(ledgers.clone());
+        let monitor = Monitor::default();
+        let recorder = TxnRecorder::new(monitor.clone());
         while fill(&txns, &recorder).await.is_err() {}
-        let load = TxnLoad::start(&[txns.clone(), txns.clone()], 4, &recorder, Pace::NONE, 7);
-        let is_done = |counts: crate::cluster::txn_history::TxnCounts| {
+        let load = TxnLoad::start(&[txns.clone(), txns.clone()], 4, &recorder, Profile::NONE, 7);
+        let is_done = |counts: crate::txn_history::TxnCounts| {
             3_000 < counts.transactions + counts.transactions_unknown && 500 < counts.snapshots
         };
         while !is_done(recorder.counts()) {
@@ -351,7 +348,7 @@ mod tests {
         load.stop().await;
         let last = look(&txns, &recorder, Look::Batch).await.unwrap();
         let judgement = recorder.judge(Some(&last));
-        assert_eq!(ledgers.model().violations(), []);
+        assert_eq!(monitor.violations(), []);
         (recorder, judgement)
     }
 

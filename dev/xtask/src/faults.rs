@@ -40,7 +40,7 @@ struct StoreReport {
     rounds_executed: u64,
     acknowledged_writes: u64,
     lost: u64,
-    skipped: Option<String>,
+    skipped: Vec<String>,
 }
 
 /// Runs `rounds` of a scenario.
@@ -53,7 +53,8 @@ pub(crate) fn store(
 ) -> anyhow::Result<Executed> {
     let rounds = u32::try_from(rounds)?;
     let name = format!("{}-{}", scenario.name(), engine.name());
-    let mut arguments = vec![scenario.name().to_owned(), format!("--rounds={rounds}")];
+    let mut arguments =
+        vec![format!("--one-store={}", scenario.name()), format!("--rounds={rounds}")];
     if engine == Engine::RocksDb {
         arguments.push("--engine=rocksdb".to_owned());
     }
@@ -61,7 +62,8 @@ pub(crate) fn store(
     let report: StoreReport = chaos(root, engine, harness, &name, &arguments, limit)?;
     let what =
         format!("rounds, {} writes acknowledged, {} lost", report.acknowledged_writes, report.lost);
-    Ok(Executed { skipped: report.skipped, ..Executed::new(report.rounds_executed, what) })
+    let skipped = report.skipped.into_iter().next();
+    Ok(Executed { skipped, ..Executed::new(report.rounds_executed, what) })
 }
 
 /// The part of the report about a cluster that counts here.

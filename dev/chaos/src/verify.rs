@@ -1,0 +1,89 @@
+//! Reads every raw key back, by get and by scan, and adds the results to the history.
+
+use std::collections::BTreeMap;
+
+use anyhow::anyhow;
+use bytes::Bytes;
+use check::history::{Action, Content};
+use tokio::task::JoinSet;
+
+use crate::{
+    history::Recorder,
+    kv::{Answer, Kv},
+    probe::PROBE_KEY,
+};
+
+/// The task number of the harness's own operations in the history.
+pub const HARNESS_TASK: u16 = 2000;
+
+/// The prefix of every raw key of a run.
+const PREFIX: &[u8] = b"chaos/";
+
+/// Pairs per scan request. A page of the largest values must fit in one response.
+const PAGE: u32 = 64;
+
+/// The number of gets in flight.
+const CONCURRENT_GETS: usize = 32;
+
+/// What can still happen to writes with an unknown outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pending {
+    /// A process that received them still runs, so they may apply later.
+    MayApply,
+    /// The only store has crashed since, so their outcome is final.
+    Final,
+}
+
+/// Returns the content of every key in the history. Reports unknown keys, and scans that disagree with gets.
+///
+/// # Errors
+/// A read failed.
+pub async fn read_back(
+    kv: &impl Kv,
+    recorder: &Recorder,
+    pending: Pending,
+) -> anyhow::Result<BTreeMap<Bytes, Content>> {
+    let failed = |failure| anyhow!("cannot read the keys back: {failure}");
+    let mut scanned = scan_all(kv).await.map_err(failed)?;
+    scanned.remove(&PROBE_KEY);
+    let mut contents = BTreeMap::new();
+    let mut keys = recorder.keys().into_iter();
+    let mut gets = JoinSet::new();
+    loop {
+        for key in keys.by_ref().take(CONCURRENT_GETS - gets.len()) {
+            let (kv, begun) = (kv.clone(), recorder.begin(HARNESS_TASK, &key, Action::Read));
+            gets.spawn(async move { (kv.get(key.clone()).await, key, begun) });
+        }
+        let Some((found, key, begun)) = gets.join_next().await.transpose()? else { break };
+        let found = found.map_err(failed)?;
+        // A pending write may apply between the scan and the get.
+        let is_stable = pending == Pending::Final || !recorder.has_pending_write(&key);
+        if scanned.remove(&key) != found && is_stable {
+            recorder.report(format!("scan and get disagree about {key:?}"));
+        }
+        contents.extend(recorder.read(begun, found.as_deref()).map(|content| (key, content)));
+    }
+    for key in scanned.keys() {
+        recorder.report(format!("a scan returned {key:?}, which was never written"));
+    }
+    if pending == Pending::Final {
+        recorder.checkpoint(&contents);
+    }
+    Ok(contents)
+}
+
+async fn scan_all(kv: &impl Kv) -> Answer<BTreeMap<Bytes, Bytes>> {
+    let mut pairs = BTreeMap::new();
+    let mut start = Bytes::from_static(PREFIX);
+    loop {
+        let page = kv.scan(start, PAGE).await?;
+        let Some((last, _)) = page.last() else { return Ok(pairs) };
+        start = [last, &b"\0"[..]].concat().into();
+        for (key, value) in page {
+            if !key.starts_with(PREFIX) {
+                return Ok(pairs);
+            }
+            pairs.insert(key, value);
+        }
+    }
+}
