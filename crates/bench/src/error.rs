@@ -1,5 +1,5 @@
 //! Why a benchmark could not run. Failed requests are no errors in this sense: they are counted
-//! ([`crate::record`]).
+//! ([`crate::generator::record`]).
 
 use std::{io, path::PathBuf};
 
@@ -126,5 +126,57 @@ impl Error {
     /// Whether a person stopped it.
     pub fn is_interrupted(&self) -> bool {
         matches!(self, Error::Interrupted)
+    }
+}
+
+/// Why a request failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OpError {
+    /// No answer: connection or gRPC failure.
+    #[error("no answer: {0}")]
+    Rpc(String),
+    /// A region error that trying again did not cure.
+    #[error("region error: {0}")]
+    Region(String),
+    /// An answer that says no.
+    #[error("refused: {0}")]
+    Refused(String),
+    /// A transaction has the key.
+    #[error("a transaction has locked the key")]
+    Locked,
+    /// A key that should be there is not.
+    #[error("no value under a key that was loaded")]
+    Missing,
+    /// A value that does not fit its key.
+    #[error("a value does not fit its key: its checksum is wrong")]
+    Mismatch,
+    /// Not answered in the grace time after the window.
+    #[error("not answered within the grace time after the window")]
+    Unanswered,
+}
+
+impl OpError {
+    /// Whether the target, or the way to it, is gone for the moment: callers wait before they go on.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        matches!(self, OpError::Rpc(_) | OpError::Region(_))
+    }
+}
+
+impl From<tonic::Status> for OpError {
+    fn from(status: tonic::Status) -> OpError {
+        OpError::Rpc(format!("{:?}: {}", status.code(), status.message()))
+    }
+}
+
+impl From<client::Error> for OpError {
+    fn from(error: client::Error) -> OpError {
+        match error.kind() {
+            client::Kind::Unavailable | client::Kind::Undetermined => {
+                OpError::Rpc(error.to_string())
+            }
+            client::Kind::Refused | client::Kind::Conflict | client::Kind::Bug => {
+                OpError::Refused(error.to_string())
+            }
+        }
     }
 }

@@ -1,5 +1,8 @@
 //! The load generator behind `tinykv bench`: one client against tinykv (or any TiKV), a bare echo server and etcd.
 //!
+//! `generator` produces load and reports on it. `release` builds the release measurements on top of `generator`. `cli`
+//! declares the subcommands of both.
+//!
 //! The one idea: figures only mean something as ratios, and ratios only mean something if both sides were asked by
 //! the same client, on the same machine, in the same minute. So every target stands behind one trait
 //! (`target`), the loops that produce load (`closed_loop`, `open_loop`) know none of them, and
@@ -19,45 +22,10 @@
 //! several there.
 #![forbid(unsafe_code)]
 
-mod aggregates;
-mod args;
-mod bank;
-mod children;
-mod clock;
-mod closed_loop;
-mod cluster;
-mod compaction;
-mod compare;
-mod contention;
-mod disk;
-mod disturbance;
-mod echo_server;
+mod cli;
 mod error;
-mod gates;
-mod idle;
-mod interrupt;
-mod keys;
-mod load;
-mod metrics;
-mod neighbors;
-mod open_loop;
-mod pd;
-mod process;
-mod progress;
-mod record;
-mod regions;
-mod replica;
-mod report;
-mod run;
-mod sql;
-mod target;
-mod timestamps;
-mod txn_args;
-mod window;
-mod workload;
-mod ycsb;
-mod zipf;
+mod generator;
+mod release;
 
-pub use args::{BenchArgs, CompetitionArgs};
+pub use cli::{BenchArgs, CompetitionArgs, run};
 pub use error::Error;
-pub use run::run;

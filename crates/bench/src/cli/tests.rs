@@ -1,44 +1,24 @@
 //! Whole runs against an echo server in this process: real sockets, a fifth of a second each.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
-use clap::Parser;
 use tokio::net::TcpListener;
 
-use super::*;
-use crate::{
-    echo_server::{Echo, serve},
-    report::Figures,
-    target::Servers,
-    window::Measurement,
+use super::{
+    parse_tests::{parse, parse_workload},
+    *,
 };
-
-#[derive(Debug, Parser)]
-struct Cli {
-    #[command(flatten)]
-    bench: BenchArgs,
-}
-
-pub(super) fn parse(line: &str) -> (Workload, LoadArgs) {
-    let words = std::iter::once("bench").chain(line.split_ascii_whitespace());
-    match Cli::try_parse_from(words).unwrap().bench.command {
-        BenchCommand::RawGet(args) => (Workload::RawGet, args.load),
-        BenchCommand::RawPut(args) => (Workload::RawPut, args.load),
-        BenchCommand::RawMixed(args) => (Workload::RawMixed, args.load),
-        BenchCommand::RawScan(args) => (Workload::RawScan, args.load),
-        BenchCommand::TxnRead(args) => (Workload::TxnRead, args.load),
-        BenchCommand::SqlPoint(args) => (Workload::SqlPoint, args.load),
-        BenchCommand::SqlIndex(args) => (Workload::SqlIndex, args.load),
-        BenchCommand::TxnWrite(args) => (Workload::TxnWrite, args.load),
-        BenchCommand::TxnMixed(args) => (Workload::TxnMixed, args.load),
-        BenchCommand::Tpcb(args) => (Workload::Tpcb, args.load),
-        BenchCommand::YcsbA(args) => (Workload::YcsbA, args.load),
-        BenchCommand::YcsbD(args) => (Workload::YcsbD, args.load),
-        BenchCommand::YcsbE(args) => (Workload::YcsbE, args.load),
-        BenchCommand::YcsbF(args) => (Workload::YcsbF, args.load),
-        other => panic!("{other:?}"),
-    }
-}
+use crate::generator::{
+    args::LoadArgs,
+    compare,
+    echo_server::{Echo, serve},
+    keys::Dataset,
+    measure::{Measurement, measure},
+    progress::Progress,
+    report::Figures,
+    run::generator,
+    target::{Servers, Target, echo, snapshot::SnapshotReads, tikv::TikvTarget},
+};
 
 /// An echo server in this process, as target.
 async fn echo_target(workload: Workload, load: &LoadArgs) -> TikvTarget {
@@ -53,7 +33,8 @@ async fn echo_target(workload: Workload, load: &LoadArgs) -> TikvTarget {
 
 /// Runs the load of a command line for a fifth of a second.
 fn run_for_a_moment(line: &str) -> Measurement {
-    let (workload, load) = parse(&format!("{line} --keys 1000 --seconds 0.2 --warmup 0.02"));
+    let (workload, load) =
+        parse_workload(&format!("{line} --keys 1000 --seconds 0.2 --warmup 0.02"));
     load.check().unwrap();
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
@@ -139,9 +120,10 @@ fn open_loops_keep_their_rate() {
         assert_healthy(&measurement);
         // Every request that was due has a latency, whatever the machine did meanwhile.
         let due = measurement.recording.latencies.len();
-        match line.contains("constant") {
-            true => assert_eq!(due, 200),
-            false => assert!((120..=280).contains(&due), "{line}: {due} of 200 requests"),
+        if line.contains("constant") {
+            assert_eq!(due, 200);
+        } else {
+            assert!((120..=280).contains(&due), "{line}: {due} of 200 requests");
         }
     }
 }
@@ -160,7 +142,7 @@ fn a_full_open_loop_sheds_and_says_so() {
 
 #[test]
 fn values_of_the_wrong_key_are_counted() {
-    let (workload, load) = parse("raw-get --clients 4 --keys 10 --seconds 0.2 --warmup 0");
+    let (workload, load) = parse_workload("raw-get --clients 4 --keys 10 --seconds 0.2 --warmup 0");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
     let figures = runtime.block_on(async {
@@ -182,7 +164,8 @@ fn values_of_the_wrong_key_are_counted() {
 #[test]
 fn a_server_that_is_gone_is_errors_not_a_hang() {
     for line in ["raw-get --clients 4", "raw-get --clients 4 --batch 2"] {
-        let (workload, load) = parse(&format!("{line} --keys 10 --seconds 0.2 --warmup 0"));
+        let (workload, load) =
+            parse_workload(&format!("{line} --keys 10 --seconds 0.2 --warmup 0"));
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build_local(LocalOptions::default())
@@ -217,7 +200,7 @@ fn a_server_that_is_gone_is_errors_not_a_hang() {
 
 #[test]
 fn two_targets_in_turns() {
-    let (workload, load) = parse("raw-get --clients 8 --keys 100 --seconds 0.2");
+    let (workload, load) = parse_workload("raw-get --clients 8 --keys 100 --seconds 0.2");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
     let rounds = runtime.block_on(async {
@@ -236,10 +219,7 @@ fn two_targets_in_turns() {
 
 #[test]
 fn contradicting_options_are_refused_before_anything_starts() {
-    let run = |line: &str| {
-        let words = std::iter::once("bench").chain(line.split_ascii_whitespace());
-        run(Cli::try_parse_from(words).unwrap().bench, &[], true)
-    };
+    let run = |line: &str| run(BenchArgs { command: parse(line).unwrap() }, &[], true);
     for line in [
         "raw-get --target etcd --batch 16",
         "raw-get --target echo --clients 3 --batch 2",

@@ -3,19 +3,28 @@
 use client::{Client, txn::Locking};
 use server::{Config, Roles, Server, config::EngineKind};
 use tokio::runtime::Runtime;
-use types::Code;
+use types::{ApiMode, Code};
 
 use super::{
-    tests::{assert_healthy, measure_some, parse},
+    parse_tests::parse_workload,
+    tests::{assert_healthy, measure_some},
     *,
 };
 use crate::{
-    aggregates::{AggregatesArgs, measure_aggregates},
-    keys::CHECKSUM_BYTES,
-    sql::Stored,
-    target::{count::count, txn::TxnTarget},
-    timestamps::{STREAMS, TimestampsArgs, UNDER_WAY},
-    window::Measurement,
+    generator::{
+        args::TargetName,
+        checksum::CHECKSUM_BYTES,
+        measure::Measurement,
+        open::{open, open_gets},
+        report::Report,
+        run::{open_raw_puts, setting},
+        sql::Stored,
+        target::{Target, count::count, reach::Reached, txn::TxnTarget},
+    },
+    release::{
+        aggregates::{AggregatesArgs, measure_aggregates},
+        timestamps::{STREAMS, TimestampsArgs, UNDER_WAY},
+    },
 };
 
 /// A scheduler and a store.
@@ -58,7 +67,7 @@ fn on_one_thread<T>(work: impl Future<Output = T>) -> T {
 /// Runs a command line until something is done.
 async fn run_for_a_moment(cluster: &Cluster, line: &str) -> (Measurement, Report) {
     let line = format!("{line} --keys 500 --clients 8 --seconds 0.1 --warmup 0.01");
-    let (workload, load) = parse(&line);
+    let (workload, load) = parse_workload(&line);
     load.check_for(workload).unwrap();
     let target = open(TargetName::Tinykv, workload, &load, &cluster.endpoints).await.unwrap();
     let measurement = measure_some(workload, &load, &*target).await;
@@ -112,7 +121,7 @@ fn keys_of_transactions_are_spread_over_regions() {
         assert_eq!(client.regions(keys, 10).await.unwrap().len(), 3);
 
         // Such a cluster has room for raw data as well.
-        let (_, load) = parse("txn-read --keys 10");
+        let (_, load) = parse_workload("txn-read --keys 10");
         let puts = open_raw_puts(&load, &cluster.endpoints).await.unwrap();
         assert_eq!(puts.name(), "raw-put");
         puts.load(1).await.unwrap();
@@ -125,7 +134,7 @@ fn keys_of_transactions_are_spread_over_regions() {
 fn gets_are_measured_beside_aggregates_over_all_rows() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
-        let (_, load) = parse("txn-read --clients 8 --keys 500 --seconds 0.1 --warmup 0");
+        let (_, load) = parse_workload("txn-read --clients 8 --keys 500 --seconds 0.1 --warmup 0");
         let target = open_gets(Workload::SqlPoint, &load, &cluster.endpoints).await.unwrap();
         let client = Client::connect(&cluster.endpoints, client::Options::default()).await.unwrap();
         let (first, end) = (target.dataset().key(0), target.dataset().end().clone());
@@ -160,12 +169,12 @@ fn no_money_is_lost_and_lost_money_is_found() {
         let mut thief = client.txn().begin().await.unwrap();
         thief.delete("tinykv-bank:500:2:branches:0000000001").await.unwrap();
         thief.commit().await.unwrap();
-        let (_, load) = parse("tpcb --branches 2 --keys 500");
+        let (_, load) = parse_workload("tpcb --branches 2 --keys 500");
         let target = open(TargetName::Tinykv, Workload::Tpcb, &load, &cluster.endpoints).await;
-        let nothing = crate::record::Recorder::new(
-            crate::record::Loop::Closed,
-            crate::clock::now(),
-            crate::clock::now(),
+        let nothing = crate::generator::record::Recorder::new(
+            crate::generator::record::Loop::Closed,
+            crate::generator::clock::now(),
+            crate::generator::clock::now(),
         );
         let audit = target.unwrap().conclude(&nothing.finish()).await.unwrap().unwrap();
         assert!(!audit.agrees(), "{audit}");
@@ -176,7 +185,7 @@ fn no_money_is_lost_and_lost_money_is_found() {
 fn everybody_who_adds_to_a_number_is_counted() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
-        let (_, load) = parse("txn-write --clients 8 --keys 1 --seconds 0.2 --warmup 0");
+        let (_, load) = parse_workload("txn-write --clients 8 --keys 1 --seconds 0.2 --warmup 0");
         let reached =
             Reached::connect(&cluster.endpoints, Workload::Contention, &load).await.unwrap();
         for locking in [Locking::Optimistic, Locking::Pessimistic] {
@@ -197,7 +206,7 @@ fn timestamps_are_counted_on_many_streams_and_on_one() {
     let args = TimestampsArgs {
         clients: vec![1, 4],
         seconds: Duration::from_millis(50),
-        security: client::Security::default(),
+        security: Security::default(),
     };
     let report = on_one_thread(timestamps::measure(&args, &cluster.endpoints)).unwrap();
     let asked = report.steps.iter().map(|step| (step.clients, step.streams, step.together));
@@ -213,7 +222,7 @@ fn the_other_kind_of_data_is_refused_before_anything_is_measured() {
         let (_, report) = run_for_a_moment(&cluster, "ycsb-a").await;
         assert_eq!(report.setting.transactions, None, "an empty cluster is asked for raw keys");
         for line in ["txn-write", "txn-read", "tpcb", "ycsb-a --over txn"] {
-            let (workload, load) = parse(line);
+            let (workload, load) = parse_workload(line);
             let opened = open(TargetName::Tinykv, workload, &load, &cluster.endpoints).await;
             let error = opened.err().expect("the cluster holds raw data");
             assert_eq!(error.code(), Code::KeyModeConflict, "{line}: {error}");

@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 use serde::Serialize;
 
-use crate::{keys::checksum, target::OpError};
+use super::checksum::checksum;
+use crate::error::OpError;
 
 /// Tellers of a branch.
 pub(crate) const TELLERS: u64 = 10;

@@ -2,7 +2,7 @@
 //! cost per request.
 //!
 //! Its latencies are honest only about the loop itself: a stall holds back the requests that would have met it. Use
-//! the open loop ([`crate::open_loop`]) to learn what users of a certain rate would see.
+//! the open loop ([`crate::generator::open_loop`]) to learn what users of a certain rate would see.
 //!
 //! Invariant: never more requests in flight than asked for, and as many as asked for while the target answers.
 
@@ -10,11 +10,12 @@ use std::{rc::Rc, time::Duration};
 
 use tokio::task::{JoinHandle, spawn_local};
 
-use crate::{
+use super::{
     clock,
-    target::{BatchConnection, Connection, OpError},
+    target::{BatchConnection, Connection},
     window::Shared,
 };
+use crate::error::OpError;
 
 /// Pause after a failure without answer, so that a target that is gone is not asked a million times a second.
 const BACK_OFF: Duration = Duration::from_millis(10);

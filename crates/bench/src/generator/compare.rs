@@ -9,14 +9,15 @@ use std::{fmt, time::Duration};
 
 use serde::Serialize;
 
-use crate::{
-    error::Error,
+use super::{
+    measure::measure,
     progress::Progress,
     report::{Figures, Setting},
     target::Target,
-    window::{Plan, measure},
+    window::Plan,
     workload::Generator,
 };
+use crate::error::Error;
 
 /// Share of stolen processor time above which a round is marked.
 const STEAL_PERCENT_MAX: f64 = 2.0;
@@ -212,11 +213,11 @@ impl fmt::Display for Comparison {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use crate::generator::{
         clock,
+        measure::Measurement,
         process::Costs,
         record::{Loop, Recorder},
-        window::Measurement,
     };
 
     /// Figures of a second with this many requests of this latency, server time and steal.

@@ -16,10 +16,11 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::{
-    args::parse_seconds, children::warn_if_in_memory, clock, error::Error,
-    interrupt::unless_signalled, progress::Progress, record::histogram, run::print,
+use super::{
+    args::parse_seconds, children::warn_if_in_memory, clock, interrupt::unless_signalled,
+    progress::Progress, record::histogram, report::print,
 };
+use crate::error::Error;
 
 /// Bytes of the log, which is written round and round.
 const LOG_BYTES: u64 = 16 << 20;

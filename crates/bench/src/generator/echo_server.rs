@@ -27,11 +27,11 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 use types::limits;
 
-use crate::{
+use super::{
     args::EchoServerArgs,
-    error::Error,
     keys::{Dataset, Values},
 };
+use crate::error::Error;
 
 /// Pairs of one scan at most.
 const SCAN_PAIRS_MAX: u32 = 10_000;

@@ -6,24 +6,26 @@
 //! A value is `crc32c(key, payload)` in four little-endian bytes, then the payload: random bytes, which no engine can
 //! compress. Whoever reads it needs the key and nothing else to tell a right value from a wrong, torn or misplaced one.
 //!
-//! The keys and values of a table of SQL layers are made of the same parts (`crate::sql`).
+//! The keys and values of a table of SQL layers are made of the same parts (`crate::generator::sql`).
 //!
-//! Not here: what is done with a key ([`crate::workload`]), and whether it is in the store ([`crate::load`]).
+//! Not here: what is done with a key ([`crate::generator::workload`]), and whether it is in the store ([`crate::generator::load`]).
 
 use std::cell::Cell;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::{sql::Stored, target::OpError, zipf::Zipf};
+use super::{
+    checksum::{CHECKSUM_BYTES, checksum},
+    sql::Stored,
+    zipf::Zipf,
+};
+use crate::error::OpError;
 
 /// Length of every key, prefix included, unless it is one of a table.
 pub(crate) const KEY_BYTES: usize = 40;
 
 /// What every key begins with, after the prefix.
 const NAME: &[u8] = b"tinykv-bench:";
-
-/// Bytes of a value that are its checksum; also the shortest value.
-pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 /// Length of the values of an index's entries.
 const ENTRY_BYTES: usize = 8;
@@ -157,10 +159,7 @@ impl Dataset {
 
     /// Judges that there is no value under `key`: right only if its insertion may still be under way.
     pub(crate) fn absent(&self, key: &[u8]) -> Result<(), OpError> {
-        match *key <= self.key(self.count - 1)[..] {
-            true => Err(OpError::Missing),
-            false => Ok(()),
-        }
+        if *key <= self.key(self.count - 1)[..] { Err(OpError::Missing) } else { Ok(()) }
     }
 
     /// Checks that `value` was written under `key`.
@@ -177,15 +176,12 @@ impl Dataset {
         let Some((stored, payload)) = value.split_first_chunk::<CHECKSUM_BYTES>() else {
             return Err(OpError::Mismatch);
         };
-        match u32::from_le_bytes(*stored) == checksum(key, payload) {
-            true => Ok(()),
-            false => Err(OpError::Mismatch),
+        if u32::from_le_bytes(*stored) == checksum(key, payload) {
+            Ok(())
+        } else {
+            Err(OpError::Mismatch)
         }
     }
-}
-
-pub(crate) fn checksum(key: &[u8], payload: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(key), payload)
 }
 
 /// Builds values. Each is a slice of a larger chunk, so that one costs two copies and no allocation of its own.

@@ -8,13 +8,13 @@ use std::{cell::Cell, rc::Rc};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use crate::{
-    error::Error,
+use super::{
     keys::{Dataset, Values},
     progress::Progress,
-    target::{Connection, OpError},
+    target::Connection,
     workload::Op,
 };
+use crate::error::{Error, OpError};
 
 /// Keys that are read to learn whether the data set is there.
 const SAMPLE: u64 = 64;

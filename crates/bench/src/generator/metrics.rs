@@ -1,12 +1,12 @@
 //! Counters that servers offer: how often they synced a file.
 //!
-//! Best effort, as in [`crate::process`]: no answer means that the figure is unknown.
+//! Best effort, as in [`crate::generator::process`]: no answer means that the figure is unknown.
 
 use std::time::Duration;
 
 use client::shell::http;
 
-use crate::target::Servers;
+use super::target::Servers;
 
 /// Counters of syncs: our own, and the one that etcd's histogram of its log's syncs implies.
 const SYNC_COUNTERS: [&str; 2] =

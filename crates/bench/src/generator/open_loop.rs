@@ -18,31 +18,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::ValueEnum;
 use tokio::{
     sync::Notify,
     task::{JoinHandle, JoinSet, spawn_local},
     time::MissedTickBehavior,
 };
 
-use crate::{
+use super::{
     clock,
     closed_loop::Abandon,
     target::{BatchConnection, Connection},
-    window::Shared,
+    window::{Arrivals, Shared},
 };
 
 /// How often due requests are released.
 const TICK: Duration = Duration::from_millis(1);
-
-/// How the times of requests are drawn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Arrivals {
-    /// At equal distances.
-    Constant,
-    /// Independent of each other, as many users are: exponential distances.
-    Poisson,
-}
 
 /// The times at which requests are due.
 #[derive(Clone, Debug)]

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::target::OpError;
+use crate::error::OpError;
 
 /// Length of an interval.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -307,7 +307,7 @@ fn micros(latency: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
+    use crate::generator::clock;
 
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)

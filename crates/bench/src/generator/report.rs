@@ -3,19 +3,23 @@
 //! The JSON's names are an interface: fields may be added, none changes its meaning. A figure that could not be
 //! measured is `null`, never 0.
 
-use std::fmt;
+use std::{
+    fmt,
+    io::{ErrorKind, Write},
+};
 
 use serde::Serialize;
 
-use crate::{
-    args::{Distribution, LoadArgs},
+use super::{
+    args::LoadArgs,
     bank::Audit,
+    measure::Measurement,
     process::Costs,
     record::{Errors, Interval},
     txn_args::TxnArgs,
-    window::Measurement,
-    workload::Workload,
+    workload::{Distribution, Workload},
 };
+use crate::error::Error;
 
 /// The figures of one window.
 #[derive(Clone, Debug, Serialize)]
@@ -316,12 +320,27 @@ impl fmt::Display for Unknown {
     }
 }
 
+/// Prints a report to standard output, as JSON or as a table.
+pub(crate) fn print(report: &(impl Serialize + fmt::Display), json: bool) -> Result<(), Error> {
+    let text = if json {
+        serde_json::to_string_pretty(report).expect("a report has string keys and finite numbers")
+    } else {
+        report.to_string()
+    };
+    match writeln!(std::io::stdout(), "{text}") {
+        // Whoever reads has seen enough (`| head`).
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        Err(source) => Err(Error::Machine { what: "to print", source }),
+        Ok(()) => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
     use super::*;
-    use crate::{
+    use crate::generator::{
         clock,
         record::{Loop, Recorder},
     };

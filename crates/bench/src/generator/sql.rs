@@ -16,7 +16,7 @@ use proto::tipb::{
     ScalarFuncSig, SelectResponse, Selection, TableScan,
 };
 
-use crate::keys::CHECKSUM_BYTES;
+use super::checksum::CHECKSUM_BYTES;
 
 /// `coprocessor::Request.tp` of a plan.
 pub(crate) const PLAN: i64 = 103;

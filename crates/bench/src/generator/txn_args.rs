@@ -3,8 +3,6 @@
 use clap::{Args, ValueEnum};
 use client::txn::{CommitMode, Locking};
 
-use crate::{error::Error, workload::Workload};
-
 /// Which of the two APIs a workload uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Api {
@@ -39,24 +37,6 @@ pub(crate) struct TxnArgs {
 }
 
 impl TxnArgs {
-    /// Refuses options that say nothing to `workload`: who gives one expects it to do something.
-    pub(crate) fn check(&self, workload: Workload) -> Result<(), Error> {
-        let runs_txns = workload.api().or(self.over) != Some(Api::Raw) && workload.ask().is_none();
-        let has_keys = matches!(workload, Workload::TxnWrite | Workload::TxnMixed);
-        for (option, is_given, is_known) in [
-            ("--pessimistic", self.pessimistic, runs_txns),
-            ("--two-phase", self.two_phase, runs_txns),
-            ("--keys-per-txn", self.keys_per_txn != 1, has_keys),
-            ("--across-regions", self.across_regions.is_some(), has_keys),
-            ("--over", self.over.is_some(), workload.api().is_none()),
-        ] {
-            if is_given && !is_known {
-                return Err(Error::Usage(format!("{option} says nothing to {workload}")));
-            }
-        }
-        Ok(())
-    }
-
     /// When keys are locked.
     pub(crate) fn locking(&self) -> Locking {
         if self.pessimistic { Locking::Pessimistic } else { Locking::Optimistic }

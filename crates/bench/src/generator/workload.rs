@@ -9,18 +9,36 @@ use std::{fmt, rc::Rc};
 use bytes::Bytes;
 use clap::ValueEnum;
 
-use crate::{
-    args::Distribution,
+use super::{
     bank::Transfer,
     keys::{Choice, Dataset, Values},
     sql::Stored,
-    target::snapshot::Ask,
     txn_args::{Api, TxnArgs},
     ycsb::{Action, Mix},
 };
 
 /// Newly inserted keys that are not read yet: their insertion may be under way.
 const JUST_INSERTED: u64 = 256;
+
+/// Which keys are asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Distribution {
+    /// Every key alike.
+    Uniform,
+    /// Zipf with exponent 0.99.
+    Zipfian,
+    /// The same, and the newest key is the hottest.
+    Latest,
+}
+
+/// How a key is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ask {
+    /// By its name.
+    Get,
+    /// By a plan for what lies in a table, as SQL layers do.
+    Query,
+}
 
 /// The mix of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -287,10 +305,13 @@ impl Generator {
                 Op::Get { key: self.key() }
             }
             Workload::RawPut => self.put(),
-            Workload::RawMixed => match self.is_read() {
-                true => Op::Get { key: self.key() },
-                false => self.put(),
-            },
+            Workload::RawMixed => {
+                if self.is_read() {
+                    Op::Get { key: self.key() }
+                } else {
+                    self.put()
+                }
+            }
             Workload::RawScan => Op::Scan { start: self.key(), limit: self.scan_limit },
             Workload::TxnWrite | Workload::TxnMixed => Op::Txn(Box::new(self.txn())),
             Workload::Tpcb => {
@@ -346,12 +367,11 @@ impl Generator {
         let mut txn = Txn::default();
         for index in indexes {
             let key = self.dataset.key(index);
-            match self.workload == Workload::TxnMixed && self.is_read() {
-                true => txn.reads.push(key),
-                false => {
-                    let value = self.value(&key);
-                    txn.writes.push((key, value));
-                }
+            if self.workload == Workload::TxnMixed && self.is_read() {
+                txn.reads.push(key);
+            } else {
+                let value = self.value(&key);
+                txn.writes.push((key, value));
             }
         }
         txn

@@ -6,17 +6,19 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use serde::Serialize;
 
+use super::disturbance::{Disturbance, capacity, while_disturbed};
 use crate::{
-    args::{LoadArgs, parse_count},
-    clock,
-    compare::median,
-    disturbance::{Disturbance, capacity, while_disturbed},
     error::Error,
-    interrupt::unless_signalled,
-    report::Setting,
-    run::{open_gets, print},
-    target::{count::count, tikv::TikvTarget},
-    workload::Workload,
+    generator::{
+        args::{LoadArgs, parse_count},
+        clock,
+        compare::median,
+        interrupt::unless_signalled,
+        open::open_gets,
+        report::{Setting, print},
+        target::{count::count, tikv::TikvTarget},
+        workload::Workload,
+    },
 };
 
 /// Arguments of `bench sql-aggregates`.

@@ -17,11 +17,13 @@ use std::{
 
 use client::{CertificateFiles, Security};
 
+use super::pd::Pd;
 use crate::{
-    children::{free_ports, last_line, warn_if_in_memory},
-    clock,
     error::Error,
-    pd::Pd,
+    generator::{
+        children::{free_ports, last_line, warn_if_in_memory},
+        clock,
+    },
 };
 
 const PROGRAM: &str = "tinykv";
@@ -194,9 +196,10 @@ pub(crate) async fn tinykv(arguments: &[&str]) -> Result<(), Error> {
     let arguments: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
     let run = move || program()?.args(arguments).output();
     let output = tokio::task::spawn_blocking(run).await.map_err(failed)?.map_err(failed)?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(failed(String::from_utf8_lossy(&output.stderr).trim())),
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(failed(String::from_utf8_lossy(&output.stderr).trim()))
     }
 }
 

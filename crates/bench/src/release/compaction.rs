@@ -7,14 +7,16 @@ use client::{Security, shell::http};
 use futures_util::future::try_join_all;
 use serde::Serialize;
 
+use super::disturbance::{Disturbance, open_loaded, while_disturbed};
 use crate::{
-    args::LoadArgs,
-    clock,
-    disturbance::{Disturbance, open_loaded, while_disturbed},
     error::Error,
-    run::print,
-    target::{Servers, Target, tikv::TikvTarget},
-    workload::Workload,
+    generator::{
+        args::LoadArgs,
+        clock,
+        report::print,
+        target::{Servers, Target, tikv::TikvTarget},
+        workload::Workload,
+    },
 };
 
 /// How long one store may take to merge its data.
@@ -79,9 +81,10 @@ async fn compact(status_address: &str, security: &Security) -> Result<(), Error>
     let answer = http::ask(security, status_address, "POST /compact", "", PATIENCE)
         .await
         .map_err(|error| failed(error.to_string()))?;
-    match answer.is_success() {
-        true => Ok(()),
-        false => Err(failed(format!("POST /compact: {} {}", answer.status, answer.body.trim()))),
+    if answer.is_success() {
+        Ok(())
+    } else {
+        Err(failed(format!("POST /compact: {} {}", answer.status, answer.body.trim())))
     }
 }
 

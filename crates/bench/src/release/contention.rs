@@ -11,16 +11,18 @@ use client::txn::Locking;
 use serde::Serialize;
 
 use crate::{
-    args::{LoadArgs, parse_count, parse_seconds},
-    bank::Audit,
     error::Error,
-    interrupt::unless_signalled,
-    progress::Progress,
-    report::{Figures, Micros},
-    run::{generator, print},
-    target::{reach::Reached, txn::TxnTarget},
-    window::measure,
-    workload::Workload,
+    generator::{
+        args::{LoadArgs, parse_count, parse_seconds},
+        bank::Audit,
+        interrupt::unless_signalled,
+        measure::measure,
+        progress::Progress,
+        report::{Figures, Micros, print},
+        run::generator,
+        target::{reach::Reached, txn::TxnTarget},
+        workload::Workload,
+    },
 };
 
 /// Characters of the longest bar.

@@ -8,15 +8,19 @@ use std::{fmt, future::Future, time::Duration};
 use serde::Serialize;
 
 use crate::{
-    args::LoadArgs,
     error::Error,
-    interrupt::unless_signalled,
-    progress::Progress,
-    report::{Figures, Setting},
-    run::{generator, open_cluster},
-    target::{Target, tikv::TikvTarget},
-    window::{Measurement, Plan, measure},
-    workload::Workload,
+    generator::{
+        args::LoadArgs,
+        interrupt::unless_signalled,
+        measure::{Measurement, measure},
+        open::open_cluster,
+        progress::Progress,
+        report::{Figures, Setting},
+        run::generator,
+        target::{Target, tikv::TikvTarget},
+        window::Plan,
+        workload::Workload,
+    },
 };
 
 /// How long the target shows what it can do.
@@ -126,10 +130,7 @@ pub(crate) async fn open_loaded(
 
 /// Half a window is none.
 pub(crate) fn finished(measurement: Measurement) -> Result<Figures, Error> {
-    match measurement.interrupted {
-        true => Err(Error::Interrupted),
-        false => Ok(Figures::new(&measurement)),
-    }
+    if measurement.interrupted { Err(Error::Interrupted) } else { Ok(Figures::new(&measurement)) }
 }
 
 impl Disturbance {

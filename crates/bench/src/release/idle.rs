@@ -5,16 +5,19 @@ use std::{fmt, time::Duration};
 use clap::Args;
 use serde::Serialize;
 
+use super::pd::Pd;
 use crate::{
-    args::{LoadArgs, parse_seconds},
-    clock,
     error::Error,
-    interrupt::unless_signalled,
-    pd::Pd,
-    process::{self, Costs},
-    progress::Progress,
-    run::{open_cluster, print},
-    target::Target,
+    generator::{
+        args::{LoadArgs, parse_seconds},
+        clock,
+        interrupt::unless_signalled,
+        open::open_cluster,
+        process::{self, Costs},
+        progress::Progress,
+        report::print,
+        target::Target,
+    },
 };
 
 /// How long a cluster may take to come to rest: leaders of new regions move, some tens in a second.

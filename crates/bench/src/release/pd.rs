@@ -5,7 +5,7 @@ use std::time::Duration;
 use client::{Security, shell::http};
 use serde::Deserialize;
 
-use crate::{clock, error::Error};
+use crate::{error::Error, generator::clock};
 
 /// How long one answer may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -110,10 +110,7 @@ impl Pd {
     /// Has something done to a region: `operator` is what PD's `POST operators` takes.
     pub(crate) async fn operate(&self, operator: &serde_json::Value) -> Result<(), Error> {
         let answer = self.ask("POST /pd/api/v1/operators", &operator.to_string()).await?;
-        match answer.is_success() {
-            true => Ok(()),
-            false => Err(self.failed(answer.body.trim())),
-        }
+        if answer.is_success() { Ok(()) } else { Err(self.failed(answer.body.trim())) }
     }
 
     /// How many regions each store leads.

@@ -6,16 +6,18 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::{
-    args::LoadArgs,
     error::Error,
-    interrupt::unless_signalled,
-    keys::Choice,
-    progress::Progress,
-    report::{Figures, Setting},
-    run::{open_cluster, print},
-    target::{Target, tikv::TikvTarget},
-    window::measure,
-    workload::{Generator, Workload},
+    generator::{
+        args::LoadArgs,
+        interrupt::unless_signalled,
+        keys::Choice,
+        measure::measure,
+        open::open_cluster,
+        progress::Progress,
+        report::{Figures, Setting, print},
+        target::{Target, tikv::TikvTarget},
+        workload::{Generator, Workload},
+    },
 };
 
 /// Arguments of `bench regions`.

@@ -6,16 +6,20 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::{
-    args::LoadArgs,
-    clock,
+use super::{
     disturbance::{Disturbance, open_loaded, while_disturbed},
-    error::Error,
-    keys::KEY_BYTES,
     pd::Pd,
-    run::print,
-    target::{Target, tikv::TikvTarget},
-    workload::Workload,
+};
+use crate::{
+    error::Error,
+    generator::{
+        args::LoadArgs,
+        clock,
+        keys::KEY_BYTES,
+        report::print,
+        target::{Target, tikv::TikvTarget},
+        workload::Workload,
+    },
 };
 
 /// How long a replica may take.

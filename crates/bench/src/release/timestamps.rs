@@ -18,14 +18,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    args::{parse_count, parse_seconds},
-    clock,
     error::Error,
-    interrupt::unless_signalled,
-    progress::Progress,
-    record::histogram,
-    report::Micros,
-    run::print,
+    generator::{
+        args::{parse_count, parse_seconds},
+        clock,
+        interrupt::unless_signalled,
+        progress::Progress,
+        record::histogram,
+        report::{Micros, print},
+    },
 };
 
 /// Streams on which each timestamp has a message of its own, and messages that are under way on each of them.

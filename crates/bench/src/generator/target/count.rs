@@ -5,11 +5,12 @@ use std::rc::Rc;
 use proto::coprocessor::{KeyRange, Request, Response};
 
 use super::{
-    OpError, Target,
-    tikv::{TikvTarget, recover},
+    Target,
+    routes::recover,
+    tikv::TikvTarget,
     wire::{self, UnaryClient},
 };
-use crate::sql;
+use crate::{error::OpError, generator::sql};
 
 /// Counts some of the rows, of which every one has to be looked at. Returns how many they are.
 ///

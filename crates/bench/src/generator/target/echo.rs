@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{Servers, routes::Routes, snapshot::SnapshotReads, tikv::TikvTarget};
-use crate::{error::Error, keys::Dataset};
+use crate::{error::Error, generator::keys::Dataset};
 
 const PROGRAM: &str = "the echo server";
 

@@ -32,18 +32,19 @@ use tokio::task::JoinHandle;
 use types::limits;
 
 use super::{
-    Connection, LocalFuture, OpError, Servers, Target, routes,
+    Connection, LocalFuture, Servers, Target, routes,
     wire::{self, UnaryClient},
 };
 use crate::{
-    children::{free_ports, last_line, warn_if_in_memory},
-    clock, closed_loop,
-    error::Error,
-    keys::Dataset,
-    load, open_loop,
-    open_loop::Schedule,
-    window::{Pace, Plan, Shared},
-    workload::{Op, Txn},
+    error::{Error, OpError},
+    generator::{
+        children::{free_ports, last_line, warn_if_in_memory},
+        clock,
+        keys::Dataset,
+        load, loops,
+        window::{Plan, Shared},
+        workload::{Op, Txn},
+    },
 };
 
 const PROGRAM: &str = "etcd";
@@ -127,13 +128,7 @@ impl Target for EtcdTarget {
     }
 
     fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
-        match plan.pace {
-            Pace::Closed { in_flight } => closed_loop::calls(&self.connections, in_flight, shared),
-            Pace::Open { rate, arrivals, outstanding_max, seed } => {
-                let schedule = Schedule::new(arrivals, rate, seed, shared.began());
-                open_loop::calls(&self.connections, schedule, outstanding_max, shared)
-            }
-        }
+        loops::calls(&self.connections, plan, shared)
     }
 
     fn conflicts(&self) -> Option<u64> {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{errorpb, kvrpcpb};
 
-use super::{OpError, routes::Routes, tikv::recover};
-use crate::clock;
+use super::routes::{Routes, recover};
+use crate::{error::OpError, generator::clock};
 
 /// Letters of a refusal that are worth reading.
 const REFUSAL_LETTERS: usize = 200;

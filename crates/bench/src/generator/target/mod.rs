@@ -12,6 +12,8 @@ pub(crate) mod echo;
 pub(crate) mod etcd;
 pub(crate) mod free;
 pub(crate) mod reach;
+mod request;
+mod response;
 pub(crate) mod routes;
 pub(crate) mod snapshot;
 mod split;
@@ -23,69 +25,21 @@ mod wire;
 use std::{future::Future, pin::Pin, rc::Rc, time::Instant};
 
 use bytes::Bytes;
-use client::{Client, Kind, Security};
+use client::{Client, Security};
 use tokio::task::JoinHandle;
 
-use crate::{
+use super::{
     bank::Audit,
-    error::Error,
     keys::Dataset,
     process,
     record::Recording,
     window::{Plan, Shared},
     workload::Op,
 };
+use crate::error::{Error, OpError};
 
 /// A future that stays on its thread.
 pub(crate) type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
-
-/// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum OpError {
-    /// No answer: connection or gRPC failure.
-    #[error("no answer: {0}")]
-    Rpc(String),
-    /// A region error that trying again did not cure.
-    #[error("region error: {0}")]
-    Region(String),
-    /// An answer that says no.
-    #[error("refused: {0}")]
-    Refused(String),
-    /// A transaction has the key.
-    #[error("a transaction has locked the key")]
-    Locked,
-    /// A key that should be there is not.
-    #[error("no value under a key that was loaded")]
-    Missing,
-    /// A value that does not fit its key.
-    #[error("a value does not fit its key: its checksum is wrong")]
-    Mismatch,
-    /// Not answered in the grace time after the window.
-    #[error("not answered within the grace time after the window")]
-    Unanswered,
-}
-
-impl OpError {
-    /// Whether the target, or the way to it, is gone for the moment: callers wait before they go on.
-    pub(crate) fn is_unreachable(&self) -> bool {
-        matches!(self, OpError::Rpc(_) | OpError::Region(_))
-    }
-}
-
-impl From<tonic::Status> for OpError {
-    fn from(status: tonic::Status) -> OpError {
-        OpError::Rpc(format!("{:?}: {}", status.code(), status.message()))
-    }
-}
-
-impl From<client::Error> for OpError {
-    fn from(error: client::Error) -> OpError {
-        match error.kind() {
-            Kind::Unavailable | Kind::Undetermined => OpError::Rpc(error.to_string()),
-            Kind::Refused | Kind::Conflict | Kind::Bug => OpError::Refused(error.to_string()),
-        }
-    }
-}
 
 /// A connection that carries one request per clone at a time.
 pub(crate) trait Connection: Clone + 'static {

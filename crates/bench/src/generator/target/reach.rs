@@ -6,15 +6,10 @@ use bytes::Bytes;
 use client::{Client, ClusterState};
 use types::{ApiMode, Code, KeyMode, typed::address};
 
-use super::{
-    Servers, Target,
-    snapshot::Ask,
-    split::split_keys,
-    tikv::{TikvOptions, TikvTarget},
-    txn::TxnTarget,
-};
+use super::{Servers, split::split_keys};
 use crate::{
-    args::LoadArgs, clock, error::Error, keys::Dataset, txn_args::Api, workload::Workload,
+    error::Error,
+    generator::{args::LoadArgs, clock, keys::Dataset, txn_args::Api, workload::Workload},
 };
 
 /// How long regions may take to be cut.
@@ -57,49 +52,6 @@ impl Reached {
         let api = workload.api().or(load.txns.over).unwrap_or_else(|| self.api());
         self.check(api)?;
         Ok(api)
-    }
-
-    /// Opens it for a workload of transactions, and writes the keys to it if they are read.
-    pub(crate) async fn open(
-        &self,
-        endpoints: &[String],
-        workload: Workload,
-        load: &LoadArgs,
-    ) -> Result<Box<dyn Target>, Error> {
-        if let Some(ask) = workload.ask() {
-            return Ok(Box::new(self.open_reads(endpoints, workload, load, ask).await?));
-        }
-        Ok(Box::new(self.open_txns(workload, load).await?))
-    }
-
-    async fn open_txns(&self, workload: Workload, load: &LoadArgs) -> Result<TxnTarget, Error> {
-        let target = TxnTarget::open(self, workload, load).await?;
-        if workload.reads() && !load.no_load {
-            target.load(load.seed).await?;
-        }
-        Ok(target)
-    }
-
-    /// Opens it to ask so for the keys of a workload, as transactions have left them by now.
-    pub(crate) async fn open_reads(
-        &self,
-        endpoints: &[String],
-        workload: Workload,
-        load: &LoadArgs,
-        ask: Ask,
-    ) -> Result<TikvTarget, Error> {
-        let target = self.open_txns(workload, load).await?;
-        let options = TikvOptions {
-            endpoints: endpoints.to_vec(),
-            security: load.security.clone(),
-            api: self.api_mode(),
-            connections: load.connections(),
-            batch: load.batch,
-            server_pids: load.server_pid.clone(),
-            status: load.status.clone(),
-        };
-        let snapshot = target.snapshot().await?;
-        TikvTarget::open_snapshot(options, target.dataset(), snapshot, ask).await
     }
 
     /// The client.

@@ -15,11 +15,8 @@ use tokio::sync::Mutex;
 use tonic::{client::Grpc, transport::Channel};
 use types::{KeyRange, PeerId, RegionEpoch, RegionId, RequestContext, StoreId, key, limits};
 
-use super::{
-    OpError,
-    wire::{UnaryClient, context_field},
-};
-use crate::error::Error;
+use super::wire::{UnaryClient, context_field};
+use crate::error::{Error, OpError};
 
 /// How long a connection may take to come up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -261,6 +258,33 @@ impl Routes {
     }
 }
 
+/// How often a request is tried.
+pub(super) const ATTEMPTS: u32 = 12;
+
+/// Pause before the `attempt`-th repetition: 10 ms, doubled each time, at most half a second.
+pub(super) fn pause(attempt: u32) -> Duration {
+    Duration::from_millis(10 << attempt.min(6)).min(Duration::from_millis(500))
+}
+
+/// Does what a region error asks for; returns the route to try next.
+pub(super) async fn recover(
+    routes: &Routes,
+    key: &[u8],
+    route: Rc<Route>,
+    error: errorpb::Error,
+    attempt: u32,
+) -> Result<Rc<Route>, OpError> {
+    if attempt >= ATTEMPTS {
+        return Err(OpError::Region(error.message));
+    }
+    let obstacle = routes.refused(&route, error)?;
+    // The first new route is tried at once; if it does not help, the scheduler may need a moment.
+    if obstacle != Obstacle::Route || 1 < attempt {
+        tokio::time::sleep(pause(attempt)).await;
+    }
+    routes.find_other(key, Some(&route)).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -307,6 +331,14 @@ mod tests {
         assert_eq!(
             ["a", "b", "c", "d", "e", "f", "z"].map(found),
             [false, true, true, false, false, true, true]
+        );
+    }
+
+    #[test]
+    fn pauses_grow_and_stay_below_half_a_second() {
+        assert_eq!(
+            [1, 2, 6, 7, 100].map(|attempt| pause(attempt).as_millis()),
+            [20, 40, 500, 500, 500]
         );
     }
 }

@@ -8,17 +8,11 @@ use bytes::Bytes;
 use client::{KeyLayout, Snapshot};
 use proto::{coprocessor, kvrpcpb};
 
-use super::{OpError, tikv::Answer};
-use crate::keys::Dataset;
-
-/// How a key is asked for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
-    /// By its name.
-    Get,
-    /// By a plan for what lies in a table, as SQL layers do.
-    Query,
-}
+use super::response::Answer;
+use crate::{
+    error::OpError,
+    generator::{keys::Dataset, workload::Ask},
+};
 
 /// As of when keys are read, and how.
 #[derive(Clone, Debug)]
@@ -95,7 +89,7 @@ pub(super) fn query_answer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::Values;
+    use crate::generator::keys::Values;
 
     #[test]
     fn a_read_is_right_only_with_the_value_of_its_key() {

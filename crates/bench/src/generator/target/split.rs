@@ -6,12 +6,10 @@ use bytes::Bytes;
 use proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 
 use super::{
-    OpError,
-    routes::Routes,
-    tikv::recover,
+    routes::{Routes, recover},
     wire::{self, UnaryClient},
 };
-use crate::keys::Dataset;
+use crate::{error::OpError, generator::keys::Dataset};
 
 /// Keys of one request.
 const KEYS_PER_REQUEST: usize = 1000;

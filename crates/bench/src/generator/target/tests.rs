@@ -26,12 +26,13 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 use types::{ApiMode, key};
 
+use super::tikv::{TikvOptions, TikvTarget};
 use super::*;
-use crate::{
+use crate::generator::{
     keys::Choice,
+    measure::{Measurement, measure},
     progress::Progress,
-    target::tikv::{TikvOptions, TikvTarget},
-    window::{Measurement, Pace, measure},
+    window::Pace,
     workload::{Generator, Workload},
 };
 
@@ -199,9 +200,10 @@ struct FakeStore {
 
 impl FakeStore {
     fn alive(&self) -> Result<(), Status> {
-        match self.cluster.state().down == Some(self.store_id) {
-            true => Err(Status::unavailable("this store is down")),
-            false => Ok(()),
+        if self.cluster.state().down == Some(self.store_id) {
+            Err(Status::unavailable("this store is down"))
+        } else {
+            Ok(())
         }
     }
 

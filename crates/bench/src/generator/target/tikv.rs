@@ -1,42 +1,37 @@
-//! tinykv, or any TiKV, by unary gRPC; and how the requests of both ways are made and their answers judged.
+//! tinykv, or any TiKV, by unary gRPC.
 //!
 //! A region error is followed as real clients do: ask the scheduler for the route again, or wait, and try again.
-//! The time that takes is part of the request's latency. Only what is still wrong after [`ATTEMPTS`] tries is a failed
+//! The time that takes is part of the request's latency. Only what is still wrong after `ATTEMPTS` tries is a failed
 //! request.
 
-use std::{rc::Rc, time::Duration};
+use std::rc::Rc;
 
 use bytes::Bytes;
-use client::{Client, KeyLayout, Security, Snapshot, backoff::Obstacle};
-use proto::{errorpb, kvrpcpb};
+use client::{Client, KeyLayout, Security, Snapshot};
+use proto::kvrpcpb;
 use tokio::task::JoinHandle;
 use types::{ApiMode, StoreId};
 
 use super::{
-    Connection, LocalFuture, OpError, Servers, Target,
-    routes::{Route, Routes, Store},
-    snapshot::{Ask, SnapshotReads, query_answer, read_answer, read_locked},
+    Connection, LocalFuture, Servers, Target,
+    request::{no_request, request_of},
+    response::{Answer, get_answer, put_answer, scan_answer, written},
+    routes::{Route, Routes, Store, recover},
+    snapshot::{SnapshotReads, query_answer, read_answer, read_locked},
     split::{split, split_keys},
     tikv_batch::BatchStream,
     wire::{self, Request, UnaryClient},
 };
 use crate::{
-    closed_loop,
-    error::Error,
-    keys::Dataset,
-    load, open_loop,
-    open_loop::Schedule,
-    window::{Pace, Plan, Shared},
-    workload::Op,
+    error::{Error, OpError},
+    generator::{
+        args::LoadArgs,
+        keys::Dataset,
+        load, loops,
+        window::{Plan, Shared},
+        workload::{Ask, Op},
+    },
 };
-
-/// How often a request is tried.
-pub(super) const ATTEMPTS: u32 = 12;
-
-/// Pause before the `attempt`-th repetition: 10 ms, doubled each time, at most half a second.
-pub(super) fn pause(attempt: u32) -> Duration {
-    Duration::from_millis(10 << attempt.min(6)).min(Duration::from_millis(500))
-}
 
 /// A store as target.
 pub(crate) struct TikvTarget {
@@ -71,6 +66,21 @@ pub(crate) struct TikvOptions {
     pub(crate) server_pids: Vec<u32>,
     /// Where metrics are, where a person named it.
     pub(crate) status: Vec<String>,
+}
+
+impl TikvOptions {
+    /// The options that `load` selects for the cluster at `endpoints`.
+    pub(crate) fn new(endpoints: &[String], load: &LoadArgs) -> TikvOptions {
+        TikvOptions {
+            endpoints: endpoints.to_vec(),
+            security: load.security.clone(),
+            api: load.api,
+            connections: load.connections(),
+            batch: load.batch,
+            server_pids: load.server_pid.clone(),
+            status: load.status.clone(),
+        }
+    }
 }
 
 impl TikvTarget {
@@ -206,26 +216,9 @@ impl Target for TikvTarget {
     }
 
     fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
-        match (plan.pace, &self.batch) {
-            (Pace::Closed { in_flight }, None) => {
-                closed_loop::calls(&self.connections, in_flight, shared)
-            }
-            (Pace::Closed { in_flight }, Some(batch)) => {
-                closed_loop::batches(&batch.streams, in_flight, batch.size, shared)
-            }
-            (Pace::Open { rate, arrivals, outstanding_max, seed }, batch) => {
-                let schedule = Schedule::new(arrivals, rate, seed, shared.began());
-                match batch {
-                    None => open_loop::calls(&self.connections, schedule, outstanding_max, shared),
-                    Some(batch) => open_loop::batches(
-                        &batch.streams,
-                        batch.size,
-                        schedule,
-                        outstanding_max,
-                        shared,
-                    ),
-                }
-            }
+        match &self.batch {
+            None => loops::calls(&self.connections, plan, shared),
+            Some(batch) => loops::batches(&batch.streams, batch.size, plan, shared),
         }
     }
 }
@@ -280,25 +273,6 @@ impl TikvConnection {
             ),
         })
     }
-}
-
-/// Does what a region error asks for; returns the route to try next.
-pub(super) async fn recover(
-    routes: &Routes,
-    key: &[u8],
-    route: Rc<Route>,
-    error: errorpb::Error,
-    attempt: u32,
-) -> Result<Rc<Route>, OpError> {
-    if attempt >= ATTEMPTS {
-        return Err(OpError::Region(error.message));
-    }
-    let obstacle = routes.refused(&route, error)?;
-    // The first new route is tried at once; if it does not help, the scheduler may need a moment.
-    if obstacle != Obstacle::Route || 1 < attempt {
-        tokio::time::sleep(pause(attempt)).await;
-    }
-    routes.find_other(key, Some(&route)).await
 }
 
 impl Connection for TikvConnection {
@@ -368,92 +342,10 @@ impl Connection for TikvConnection {
     }
 }
 
-/// A transaction came to connections that know single requests only.
-fn no_request() -> OpError {
-    OpError::Refused("this connection has no transactions".to_owned())
-}
-
-/// The request that `op` begins with, if it is for `route`.
-pub(super) fn request_of<'a>(
-    op: &'a Op,
-    route: &'a Route,
-    dataset: &'a Dataset,
-    reads: Option<&SnapshotReads>,
-) -> Result<Request<'a>, OpError> {
-    Ok(match (op, reads) {
-        (Op::Get { key } | Op::Modify { key, .. }, None) => Request::RawGet { key },
-        (Op::Get { key }, Some(&SnapshotReads { version, ask, .. })) => {
-            match (ask, dataset.stored()) {
-                (Ask::Get, _) => Request::Get { key, version },
-                (Ask::Query, Some(stored)) => {
-                    Request::Query { plan: stored.point_plan(), key, version }
-                }
-                (Ask::Query, None) => return Err(no_request()),
-            }
-        }
-        (Op::Put { key, value }, None) => Request::RawPut { key, value },
-        (Op::Scan { start, limit }, None) => {
-            Request::RawScan { start, end: route.end_before(dataset.end()), limit: *limit }
-        }
-        _ => return Err(no_request()),
-    })
-}
-
-/// What an answer says.
-#[derive(Debug)]
-pub(super) enum Answer {
-    /// The request has ended.
-    Done(Result<(), OpError>),
-    /// It went to the wrong place, or has to wait.
-    RegionError(Box<errorpb::Error>),
-}
-
-pub(super) fn get_answer(
-    dataset: &Dataset,
-    key: &[u8],
-    response: kvrpcpb::RawGetResponse,
-) -> Answer {
-    if let Some(error) = response.region_error {
-        return Answer::RegionError(error);
-    }
-    Answer::Done(if !response.error.is_empty() {
-        Err(OpError::Refused(response.error))
-    } else if response.not_found {
-        dataset.absent(key)
-    } else {
-        dataset.verify(key, &response.value)
-    })
-}
-
-pub(super) fn put_answer(response: kvrpcpb::RawPutResponse) -> Answer {
-    written(response.region_error, response.error)
-}
-
-fn written(region_error: Option<Box<errorpb::Error>>, error: String) -> Answer {
-    match region_error {
-        Some(error) => Answer::RegionError(error),
-        None if error.is_empty() => Answer::Done(Ok(())),
-        None => Answer::Done(Err(OpError::Refused(error))),
-    }
-}
-
-pub(super) fn scan_answer(dataset: &Dataset, response: kvrpcpb::RawScanResponse) -> Answer {
-    if let Some(error) = response.region_error {
-        return Answer::RegionError(error);
-    }
-    if response.kvs.is_empty() {
-        return Answer::Done(Err(OpError::Missing));
-    }
-    Answer::Done(response.kvs.iter().try_for_each(|pair| match &pair.error {
-        Some(error) => Err(OpError::Refused(error.abort.clone())),
-        None => dataset.verify(&pair.key, &pair.value),
-    }))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::Values;
+    use crate::generator::keys::Values;
 
     fn dataset() -> (Dataset, Bytes) {
         let dataset = Dataset::new(b"", 2, 64);
@@ -510,13 +402,5 @@ mod tests {
         let moved =
             kvrpcpb::RawPutResponse { region_error: Some(Box::default()), ..Default::default() };
         assert!(matches!(put_answer(moved), Answer::RegionError(_)));
-    }
-
-    #[test]
-    fn pauses_grow_and_stay_below_half_a_second() {
-        assert_eq!(
-            [1, 2, 6, 7, 100].map(|attempt| pause(attempt).as_millis()),
-            [20, 40, 500, 500, 500]
-        );
     }
 }

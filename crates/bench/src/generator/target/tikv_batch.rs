@@ -30,13 +30,17 @@ use tonic::{Request, Status, codegen::http::uri::PathAndQuery};
 use types::StoreId;
 
 use super::{
-    BatchConnection, Completion, OpError,
-    routes::{Route, Routes, Store},
+    BatchConnection, Completion,
+    request::request_of,
+    response::{Answer, get_answer, put_answer, scan_answer},
+    routes::{Route, Routes, Store, recover},
     snapshot::{SnapshotReads, query_answer, read_answer, read_locked},
-    tikv::{Answer, get_answer, put_answer, recover, request_of, scan_answer},
     wire::{self, BatchMessage, WireCodec},
 };
-use crate::{keys::Dataset, workload::Op};
+use crate::{
+    error::OpError,
+    generator::{keys::Dataset, workload::Op},
+};
 
 /// Pause before a broken stream is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
@@ -403,7 +407,7 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
+    use crate::generator::clock;
 
     fn request(routes: &Routes) -> InFlight {
         let key = Bytes::from_static(b"k");

@@ -17,18 +17,18 @@ use client::{
 use tokio::task::JoinHandle;
 use types::{KeyRange, TimeStamp, key};
 
-use super::{Connection, LocalFuture, OpError, Servers, Target, reach::Reached};
+use super::{Connection, LocalFuture, Servers, Target, reach::Reached};
 use crate::{
-    args::LoadArgs,
-    bank::{self, Audit, Bank, Table, Transfer},
-    closed_loop,
-    error::Error,
-    keys::Dataset,
-    load, open_loop,
-    open_loop::Schedule,
-    record::Recording,
-    window::{Pace, Plan, Shared},
-    workload::{Op, Txn, Workload},
+    error::{Error, OpError},
+    generator::{
+        args::LoadArgs,
+        bank::{self, Audit, Bank, Table, Transfer},
+        keys::Dataset,
+        load, loops,
+        record::Recording,
+        window::{Plan, Shared},
+        workload::{Op, Txn, Workload},
+    },
 };
 
 /// Rows that are read at once when a bank is audited.
@@ -183,9 +183,10 @@ impl Target for TxnTarget {
 
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            match self.audits {
-                true => self.open_bank().await?,
-                false => load::ensure(&self.connections, &self.dataset, seed).await?,
+            if self.audits {
+                self.open_bank().await?;
+            } else {
+                load::ensure(&self.connections, &self.dataset, seed).await?;
             }
             self.connection().txns.idle().await;
             Ok(())
@@ -193,13 +194,7 @@ impl Target for TxnTarget {
     }
 
     fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
-        match plan.pace {
-            Pace::Closed { in_flight } => closed_loop::calls(&self.connections, in_flight, shared),
-            Pace::Open { rate, arrivals, outstanding_max, seed } => {
-                let schedule = Schedule::new(arrivals, rate, seed, shared.began());
-                open_loop::calls(&self.connections, schedule, outstanding_max, shared)
-            }
-        }
+        loops::calls(&self.connections, plan, shared)
     }
 
     fn conflicts(&self) -> Option<u64> {
@@ -211,12 +206,11 @@ impl Target for TxnTarget {
         last: &'a Recording,
     ) -> LocalFuture<'a, Result<Option<Audit>, Error>> {
         Box::pin(async move {
-            match self.audits {
-                true => self.audit_bank(last).await.map(Some),
-                false => {
-                    self.connection().txns.idle().await;
-                    Ok(None)
-                }
+            if self.audits {
+                self.audit_bank(last).await.map(Some)
+            } else {
+                self.connection().txns.idle().await;
+                Ok(None)
             }
         })
     }
@@ -325,10 +319,8 @@ impl TxnConnection {
 
     async fn read_and_write(&self, Txn { reads, writes }: &Txn) -> Result<(), Failure> {
         // Who only reads has nothing to lock.
-        let mut txn = match writes.is_empty() {
-            true => self.txns.begin().await?,
-            false => self.begin().await?,
-        };
+        let mut txn =
+            if writes.is_empty() { self.txns.begin().await? } else { self.begin().await? };
         match &reads[..] {
             [] => {}
             [key] => self.verify(key, txn.get(self.user_key(key)).await?.as_ref())?,

@@ -26,8 +26,7 @@ use tonic::{
     transport::Channel,
 };
 
-use super::OpError;
-use crate::sql;
+use crate::{error::OpError, generator::sql};
 
 // Field numbers of the messages (proto/tikv/{tikvpb,kvrpcpb,coprocessor}.proto).
 const BATCH_REQUESTS: u32 = 1;

@@ -10,22 +10,27 @@ use client::{CallOptions, Client, Options};
 use types::KeyRange;
 
 use super::{
-    Bar, Gate, GatesArgs,
+    args::GatesArgs,
+    gate::{Bar, Gate},
     stages::{Measured, STORES, or_nan, rate, summary},
 };
 use crate::{
-    args::{LoadArgs, TargetName},
-    clock,
-    cluster::{Cluster, tinykv},
-    compare,
-    disk::measure_disk,
-    disturbance::while_disturbed,
     error::Error,
-    interrupt::unless_signalled,
-    keys::KEY_BYTES,
-    run::{generator, open, open_cluster},
-    target::Target,
-    workload::Workload,
+    generator::{
+        args::{LoadArgs, TargetName},
+        clock, compare,
+        disk::measure_disk,
+        interrupt::unless_signalled,
+        keys::KEY_BYTES,
+        open::{open, open_cluster},
+        run::generator,
+        target::Target,
+        workload::Workload,
+    },
+    release::{
+        cluster::{Cluster, tinykv},
+        disturbance::while_disturbed,
+    },
 };
 
 /// Two clusters that differ in their certificates only.

@@ -5,13 +5,15 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use crate::{
-    args::LoadArgs,
-    clock,
-    cluster::Cluster,
     error::Error,
-    run::open_cluster,
-    target::{Connection, Target},
-    workload::Op,
+    generator::{
+        args::LoadArgs,
+        clock,
+        open::open_cluster,
+        target::{Connection, Target},
+        workload::Op,
+    },
+    release::cluster::Cluster,
 };
 
 /// Readers, each of another key. They come one after the other, since each waits longer and longer between two tries.

@@ -2,27 +2,36 @@
 //!
 //! Loads are written as people would type them after `bench raw-put` and `bench compare`: so they can be repeated alone.
 
-use super::{Bar, Gate, GatesArgs, first_read};
+use super::{
+    args::GatesArgs,
+    first_read,
+    gate::{Bar, Gate},
+};
 use crate::{
-    aggregates::{AggregatesArgs, measure_aggregates},
-    args::{CompareArgs, LoadArgs, PeerName},
-    cluster::Cluster,
-    compaction::measure_compaction,
-    compare::{self, Comparison, Peer, Round},
-    disk::measure_disk,
-    disturbance::{Disturbance, finished},
     error::Error,
-    idle::{self, IdleArgs},
-    interrupt::unless_signalled,
-    neighbors::{NeighborsArgs, measure_neighbors},
-    progress::Progress,
-    regions::{open_split, writes},
-    replica::measure_replica,
-    report::{Figures, Setting},
-    run::{compared, generator, open_cluster, open_gets},
-    target::Target,
-    window::measure,
-    workload::Workload,
+    generator::{
+        args::{CompareArgs, LoadArgs, PeerName},
+        compare::{self, Comparison, Peer, Round},
+        disk::measure_disk,
+        interrupt::unless_signalled,
+        measure::measure,
+        open::{open_cluster, open_gets},
+        progress::Progress,
+        report::{Figures, Setting},
+        run::{compared, generator},
+        target::Target,
+        workload::Workload,
+    },
+    release::{
+        aggregates::{AggregatesArgs, measure_aggregates},
+        cluster::Cluster,
+        compaction::measure_compaction,
+        disturbance::{Disturbance, finished},
+        idle::{self, IdleArgs},
+        neighbors::{NeighborsArgs, measure_neighbors},
+        regions::{open_split, writes},
+        replica::measure_replica,
+    },
 };
 
 /// Stores of a cluster.
@@ -368,14 +377,6 @@ async fn restart(cluster: &mut Cluster, load: &LoadArgs, with: &str) -> Result<G
     let note = format!("every read by {:.2} s", answered.last.as_secs_f64());
     let what = format!("kill -9 of all stores, {with}: s to the first read");
     Ok(Gate::new("G26", what, Bar::AtMost(5.0), answered.first.as_secs_f64()).with_note(note))
-}
-
-impl GatesArgs {
-    /// The load of a command line, for as long as is wanted here.
-    pub(super) fn load(&self, line: &str) -> LoadArgs {
-        let (seconds, data_dir) = (self.seconds, self.data_dir.clone());
-        LoadArgs { seconds, data_dir, ..LoadArgs::from_line(line) }
-    }
 }
 
 /// The result of some rounds on two clusters.

@@ -13,9 +13,8 @@ use serde::Serialize;
 use types::limits;
 
 use crate::{
-    error::Error,
-    target::{
-        OpError,
+    error::{Error, OpError},
+    generator::target::{
         free::{Expected, FreeConnection, Question},
         routes::Routes,
     },

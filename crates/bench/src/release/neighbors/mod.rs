@@ -25,16 +25,18 @@ use tokio::{
 };
 use types::ApiMode;
 
+use super::disturbance::{Baseline, Disturbance, open_loaded};
 use crate::{
-    args::{LoadArgs, parse_count},
-    clock,
-    disturbance::{Baseline, Disturbance, open_loaded},
-    error::Error,
-    interrupt::unless_signalled,
-    process,
-    run::print,
-    target::{OpError, Target},
-    workload::Workload,
+    error::{Error, OpError},
+    generator::{
+        args::{LoadArgs, parse_count},
+        clock,
+        interrupt::unless_signalled,
+        process,
+        report::print,
+        target::Target,
+        workload::Workload,
+    },
 };
 use kinds::{Kind, Neighbor, Size};
 

@@ -1,0 +1,124 @@
+//! Opens the target of a workload and loads its keys.
+
+use std::rc::Rc;
+
+use types::ApiMode;
+
+use super::{
+    args::{LoadArgs, TargetName},
+    keys::Dataset,
+    target::{
+        Target, echo,
+        etcd::{EtcdTarget, Reads},
+        reach::Reached,
+        snapshot::SnapshotReads,
+        tikv::{TikvOptions, TikvTarget},
+        txn::TxnTarget,
+    },
+    txn_args::Api,
+    workload::{Ask, Workload},
+};
+use crate::error::Error;
+
+/// Opens a target and writes the keys to it if the workload reads them.
+pub(crate) async fn open(
+    name: TargetName,
+    workload: Workload,
+    load: &LoadArgs,
+    endpoints: &[String],
+) -> Result<Box<dyn Target>, Error> {
+    let mut load = load.clone();
+    if name == TargetName::Tinykv && workload.api() != Some(Api::Raw) {
+        let cluster = Reached::connect(endpoints, workload, &load).await?;
+        if cluster.api_of(workload, &load)? == Api::Txn {
+            return open_transactional(&cluster, endpoints, workload, &load).await;
+        }
+        load.api = cluster.api_mode();
+    }
+    let load = &load;
+    let dataset = || Dataset::new(b"", load.keys, load.value_size);
+    let target: Box<dyn Target> = match name {
+        TargetName::Tinykv => Box::new(open_cluster(load, endpoints).await?),
+        TargetName::Echo => {
+            let reads = (workload == Workload::TxnRead).then(SnapshotReads::of_nothing);
+            let (connections, batch) = (load.connections(), load.batch);
+            Box::new(echo::open(dataset(), connections, batch, load.echo_workers, reads)?)
+        }
+        TargetName::Etcd => {
+            let (members, data_dir) = (usize::from(load.members), load.data_dir.as_deref());
+            let reads = if load.stale_reads { Reads::Stale } else { Reads::Linearizable };
+            let (dataset, connections) = (Rc::new(dataset()), load.connections());
+            Box::new(EtcdTarget::open(members, data_dir, dataset, connections, reads).await?)
+        }
+    };
+    // The echo server has every key from the start, which the sample shows.
+    if workload.reads() && !load.no_load {
+        target.load(load.seed).await?;
+    }
+    Ok(target)
+}
+
+/// Opens the cluster whose schedulers are at `endpoints`, for raw requests.
+pub(crate) async fn open_cluster(
+    load: &LoadArgs,
+    endpoints: &[String],
+) -> Result<TikvTarget, Error> {
+    let prefix: &[u8] = match load.api {
+        // The raw keys of keyspace 0.
+        ApiMode::V2 => b"r\0\0\0",
+        _ => b"",
+    };
+    let options = TikvOptions::new(endpoints, load);
+    let dataset = Dataset::new(prefix, load.keys, load.value_size);
+    TikvTarget::open(options, Rc::new(dataset)).await
+}
+
+/// The cluster for gets of the keys of `workload`, as transactions have left them by now.
+pub(crate) async fn open_gets(
+    workload: Workload,
+    load: &LoadArgs,
+    endpoints: &[String],
+) -> Result<TikvTarget, Error> {
+    let cluster = Reached::connect(endpoints, workload, load).await?;
+    cluster.api_of(Workload::TxnRead, load)?;
+    open_reads(&cluster, endpoints, workload, load, Ask::Get).await
+}
+
+/// Opens the cluster for a workload of transactions, and writes the keys to it if they are read.
+async fn open_transactional(
+    cluster: &Reached,
+    endpoints: &[String],
+    workload: Workload,
+    load: &LoadArgs,
+) -> Result<Box<dyn Target>, Error> {
+    if let Some(ask) = workload.ask() {
+        return Ok(Box::new(open_reads(cluster, endpoints, workload, load, ask).await?));
+    }
+    Ok(Box::new(open_txns(cluster, workload, load).await?))
+}
+
+async fn open_txns(
+    cluster: &Reached,
+    workload: Workload,
+    load: &LoadArgs,
+) -> Result<TxnTarget, Error> {
+    let target = TxnTarget::open(cluster, workload, load).await?;
+    if workload.reads() && !load.no_load {
+        target.load(load.seed).await?;
+    }
+    Ok(target)
+}
+
+/// Opens the cluster to ask so for the keys of a workload, as transactions have left them by now.
+async fn open_reads(
+    cluster: &Reached,
+    endpoints: &[String],
+    workload: Workload,
+    load: &LoadArgs,
+    ask: Ask,
+) -> Result<TikvTarget, Error> {
+    let target = open_txns(cluster, workload, load).await?;
+    let options = TikvOptions { api: cluster.api_mode(), ..TikvOptions::new(endpoints, load) };
+    let snapshot = target.snapshot().await?;
+    TikvTarget::open_snapshot(options, target.dataset(), snapshot, ask).await
+}
