@@ -153,19 +153,19 @@ impl Cluster {
         &self.nodes
     }
 
-    /// The places of all that take part.
+    /// The nodes that are members of the cluster.
     pub fn node_ids(&self) -> Vec<NodeId> {
         self.nodes.iter().filter(|node| node.takes_part).map(|node| node.node_id).collect()
     }
 
-    /// The stores' places.
+    /// The store nodes.
     pub fn stores(&self) -> Vec<NodeId> {
         let mut node_ids = self.node_ids();
         node_ids.retain(|node_id| matches!(node_id, NodeId::Store(_)));
         node_ids
     }
 
-    /// The schedulers' places.
+    /// The scheduler nodes.
     pub fn schedulers(&self) -> Vec<NodeId> {
         let mut node_ids = self.node_ids();
         node_ids.retain(|node_id| matches!(node_id, NodeId::Scheduler(_)));
