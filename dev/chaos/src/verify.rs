@@ -87,3 +87,23 @@ async fn scan_all(kv: &impl Kv) -> Answer<BTreeMap<Bytes, Bytes>> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{kv::fake::Fake, monitor::Monitor};
+
+    #[tokio::test]
+    async fn keys_and_values_that_were_never_written_are_found() {
+        let (kv, monitor) = (Fake::default(), Monitor::default());
+        let recorder = Recorder::new(monitor.clone());
+        let (known, unknown) = (Bytes::from_static(b"chaos/a"), Bytes::from_static(b"chaos/b"));
+        recorder.read(recorder.begin(0, &known, Action::Read), None);
+        for key in [known, unknown] {
+            kv.put(key.clone(), Recorder::bytes(&key, 9)).await.unwrap();
+        }
+        read_back(&kv, &recorder, Pending::Final).await.unwrap();
+        assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 1);
+        assert!(monitor.violations()[0].to_string().contains("never written"));
+    }
+}
