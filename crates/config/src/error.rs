@@ -36,7 +36,7 @@ impl StartError {
     }
 
     /// A socket that could not be opened.
-    pub(crate) fn bind(addr: &str, error: &io::Error) -> StartError {
+    pub fn bind(addr: &str, error: &io::Error) -> StartError {
         let code = match error.kind() {
             io::ErrorKind::AddrInUse => Code::AddressInUse,
             _ => Code::InvalidSetting,
@@ -66,12 +66,6 @@ impl From<raftstore::Error> for StartError {
 impl From<storage::Error> for StartError {
     fn from(error: storage::Error) -> StartError {
         StartError::new(error.code(), error.to_string())
-    }
-}
-
-impl From<crate::placement::PlacementError> for StartError {
-    fn from(error: crate::placement::PlacementError) -> StartError {
-        StartError::new(error.code, error.message)
     }
 }
 

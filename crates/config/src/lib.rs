@@ -8,13 +8,16 @@
 //! without a meaning here are a warning, and anything else that is unknown is an error with the nearest name.
 //!
 //! A setting exists only if it has an effect.
+#![forbid(unsafe_code)]
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use types::ApiMode;
+use value::{Input, SettingValue};
 
 mod address;
 mod client;
+mod error;
 mod file;
 mod foreign;
 mod load;
@@ -34,19 +37,18 @@ mod tests;
 
 pub use address::{advertised, as_configured};
 pub use client::ClientSettings;
+pub use error::{StartError, StopCause};
 pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use problem::{LoadError, Location, Problem};
-pub(crate) use reach::reachable_address;
+pub use reach::reachable_address;
 pub use sample::sample;
-pub(crate) use schedule::{Section, change_placement, placement_to_json, restore_placement};
+pub use schedule::{Section, change_placement, placement_to_json, restore_placement};
 pub use types::typed::{Address, ByteSize};
 pub use value::{EngineKind, LogFormat, LogLevel, SyncMode};
 
-use value::{Input, SettingValue};
-
 /// One row of the table of settings.
-pub(crate) struct Setting {
+pub struct Setting {
     /// The full name: section and key.
     pub(crate) name: &'static str,
     /// What it does, for the sample file.
@@ -319,7 +321,7 @@ impl Config {
     }
 
     /// The configuration of one store of several, counted from 0: its own ports and share of the memory.
-    pub(crate) fn of_store(&self, nth: usize) -> Config {
+    pub fn of_store(&self, nth: usize) -> Config {
         let mut config = self.clone();
         config.memory.limit = config.memory.limit.share(1, self.node.stores.max(1) as u64);
         for addr in [
@@ -334,7 +336,7 @@ impl Config {
 
     /// The configuration of one scheduler of several, counted from 0. The first one is at `first`, where the others
     /// join.
-    pub(crate) fn of_scheduler(&self, nth: usize, first: &str) -> Config {
+    pub fn of_scheduler(&self, nth: usize, first: &str) -> Config {
         let mut config = self.clone();
         for addr in [&mut config.scheduler.addr, &mut config.scheduler.advertise_addr] {
             *addr = address::nth(addr, nth);
@@ -367,7 +369,7 @@ impl ReadPoolSettings {
 
 impl Config {
     /// Bytes that all answers may hold together.
-    pub(crate) fn answer_memory(&self) -> ByteSize {
+    pub fn answer_memory(&self) -> ByteSize {
         match self.server.end_point_memory_quota {
             ByteSize(0) => self.memory.answers(),
             quota => quota,
@@ -386,4 +388,23 @@ impl serde::Serialize for Config {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.to_json().serialize(serializer)
     }
+}
+
+/// What a process is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Roles {
+    /// Runs a scheduler.
+    pub scheduler: bool,
+    /// Runs a store.
+    pub store: bool,
+}
+
+impl Roles {
+    /// A whole cluster in one process.
+    pub const ALL: Roles = Roles { scheduler: true, store: true };
+}
+
+/// A size as a `usize`, saturating.
+pub fn bytes(size: ByteSize) -> usize {
+    usize::try_from(size.0).unwrap_or(usize::MAX)
 }

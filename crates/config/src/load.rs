@@ -7,12 +7,11 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
 use types::{ApiMode, Code};
 
-use crate::Roles;
-
 use super::{
     Address, ByteSize, Config, EngineKind, Input, LoadError, Location, LogLevel, Machine, Problem,
     SETTINGS, Setting, file, foreign, validate,
 };
+use crate::Roles;
 
 /// Where a value came from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -45,7 +45,7 @@ impl Machine {
     }
 
     /// Processors that this process may use; 0 if unknown.
-    pub(crate) fn processors() -> usize {
+    pub fn processors() -> usize {
         std::thread::available_parallelism().map_or(0, NonZero::get)
     }
 }

@@ -35,12 +35,12 @@ const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
 
 impl MemorySettings {
     /// Bytes of the engine's cache of blocks, in a process with so many `stores` of this limit.
-    pub(crate) fn block_cache(&self, stores: usize) -> ByteSize {
+    pub fn block_cache(&self, stores: usize) -> ByteSize {
         ByteSize(self.caches(stores).0 - self.row_cache(stores).0)
     }
 
     /// Bytes of keys and values that were read lately. They come first: the page cache has blocks, too.
-    pub(crate) fn row_cache(&self, stores: usize) -> ByteSize {
+    pub fn row_cache(&self, stores: usize) -> ByteSize {
         let caches = self.caches(stores);
         let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_KEPT.0));
         beside_blocks.max(caches.share(1, 2)).min(ROW_CACHE_MAX)
@@ -57,43 +57,43 @@ impl MemorySettings {
     }
 
     /// Bytes of the engine's memtables at most.
-    pub(crate) fn memtables(&self) -> ByteSize {
+    pub fn memtables(&self) -> ByteSize {
         self.sixteenths(3)
     }
 
     /// Bytes of large requests, from before they are read until they are answered. One of any size may come. As much again
     /// is set aside for their decoded form.
-    pub(crate) fn requests(&self) -> ByteSize {
+    pub fn requests(&self) -> ByteSize {
         self.sixteenths(1).min(REQUESTS_MAX)
     }
 
     /// Bytes of unary calls that wait for the memory of requests. Only an overloaded store has any.
-    pub(crate) fn backlog(&self) -> ByteSize {
+    pub fn backlog(&self) -> ByteSize {
         self.sixteenths(2).max(BACKLOG_MIN)
     }
 
     /// Bytes of answers, from when they are made until they have left.
-    pub(crate) fn answers(&self) -> ByteSize {
+    pub fn answers(&self) -> ByteSize {
         self.sixteenths(4).max(ANSWERS_MIN)
     }
 
     /// Bytes of the newest entries of the Raft log.
-    pub(crate) fn raft_log(&self) -> ByteSize {
+    pub fn raft_log(&self) -> ByteSize {
         self.sixteenths(1).min(RAFT_LOG_MAX)
     }
 
     /// Bytes of writes that wait for the log. One of any size may.
-    pub(crate) fn writes(&self) -> ByteSize {
+    pub fn writes(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::WRITE_BYTES_WAITING_MAX as u64))
     }
 
     /// Bytes of other stores' messages that wait to be read. One of any size may.
-    pub(crate) fn messages(&self) -> ByteSize {
+    pub fn messages(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::RAFT_BYTES_WAITING_MAX as u64))
     }
 
     /// Bytes of a table, for a store that is new. What others have written stays as large as it is.
-    pub(crate) fn table(&self) -> ByteSize {
+    pub fn table(&self) -> ByteSize {
         self.limit.share(1, 16).min(TABLE_MAX)
     }
 
@@ -103,7 +103,7 @@ impl MemorySettings {
     }
 
     /// How many merges there are at a time.
-    pub(crate) fn merges(&self) -> usize {
+    pub fn merges(&self) -> usize {
         if self.limit < MERGES_ALONE_BELOW { 1 } else { 2 }
     }
 

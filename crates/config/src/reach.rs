@@ -10,7 +10,7 @@ use super::{
 /// What others dial to reach a store that listens at `bound`: the setting, or the address where it listens. If that is every
 /// interface, it is the address from which this machine speaks to its scheduler, where the other stores are as well; with a
 /// scheduler on the same machine, the one by which others most likely reach it. Without a network nobody else is there.
-pub(crate) async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
+pub async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
     if !config.server.advertise_addr.is_empty() {
         return advertised(&config.server.advertise_addr, bound);
     }

@@ -9,7 +9,7 @@ use super::{Config, Input, ReplicationSettings, SETTINGS, ScheduleSettings, Sett
 
 /// What settings of placement are about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Section {
+pub enum Section {
     /// How much is done at once, and when.
     Schedule,
     /// Where replicas are. How many there are is no such setting, but the cluster's.
@@ -37,7 +37,7 @@ impl Section {
 
 impl Config {
     /// Puts the settings of placement into the scheduler's; what has no setting stays.
-    pub(crate) fn apply_placement(&self, schedule: &mut ScheduleConfig) {
+    pub fn apply_placement(&self, schedule: &mut ScheduleConfig) {
         self.schedule.apply_to(schedule);
         let ReplicationSettings { location_labels, isolation_level, .. } = &self.replication;
         schedule.location_labels.clone_from(location_labels);
@@ -98,7 +98,7 @@ impl ScheduleSettings {
 }
 
 /// The settings of a running scheduler, by their names without the section. Lists are texts, as PD has them.
-pub(crate) fn placement_to_json(
+pub fn placement_to_json(
     schedule: &ScheduleConfig,
     section: Section,
 ) -> BTreeMap<&'static str, Value> {
@@ -114,7 +114,7 @@ pub(crate) fn placement_to_json(
 ///
 /// # Errors
 /// A clause that says which name is unknown, or which value is wrong and how.
-pub(crate) fn change_placement(
+pub fn change_placement(
     schedule: &mut ScheduleConfig,
     section: Section,
     values: &serde_json::Map<String, Value>,
@@ -137,7 +137,7 @@ pub(crate) fn change_placement(
 
 /// Changes settings again that were changed before the scheduler was started. One that this version does not know, or not
 /// so, is left out.
-pub(crate) fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String, String>) {
+pub fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String, String>) {
     for section in Section::ALL {
         let known = texts.iter().filter(|(name, _)| section.find(name).is_some());
         let values = known.map(|(name, text)| (name.clone(), Value::String(text.clone())));

@@ -1,16 +1,12 @@
 //! What the settings of `[security]` come to: certificates in use.
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
 
-use tls::{Files, PeerCheck, Security};
-use types::{ApiMode, Code};
+use tls::{Files, Security};
+use types::Code;
 
 use super::SecuritySettings;
-use crate::{
-    StartError,
-    entrance::Access,
-    rights::{Rights, Role},
-};
+use crate::StartError;
 
 impl SecuritySettings {
     /// Reads the certificates, if some are named. Clients may do without one of their own; the servers of a cluster refuse them.
@@ -21,7 +17,11 @@ impl SecuritySettings {
         self.open_with(Security::open)
     }
 
-    fn open_with(
+    /// Like [`SecuritySettings::open`], but `open` reads the files.
+    ///
+    /// # Errors
+    /// The certificates cannot be used.
+    pub fn open_with(
         &self,
         open: impl FnOnce(Files) -> Result<Security, tls::Error>,
     ) -> Result<Security, StartError> {
@@ -40,31 +40,5 @@ impl SecuritySettings {
         let security =
             open(files).map_err(|error| StartError::new(error.code(), error.to_string()))?;
         Ok(if *accept_plain { security.or_plain() } else { security })
-    }
-
-    /// The same for a server, which also asks who may do what, in a cluster of this mode.
-    ///
-    /// # Errors
-    /// The certificates or the roles can't be used.
-    pub(crate) fn access(&self, api: ApiMode) -> Result<Access, StartError> {
-        let rights = match self.roles_path.as_os_str().is_empty() {
-            true => None,
-            false => Some(Arc::new(Rights::open(&self.roles_path, api)?)),
-        };
-        let peers = rights.clone().map(|rights| -> PeerCheck {
-            Box::new(move |name| {
-                let checked = rights.check(name, Role::Peer);
-                // The TLS error adds its own code.
-                checked.map_err(|why| why.replace(&format!(" [{}]", Code::RoleMissing), ""))
-            })
-        });
-        let security = self.open_with(|files| Security::open_node(files, peers))?;
-        if security.has_tls() && rights.is_none() {
-            tracing::warn!(
-                "roles are not enforced, so every certificate of the CA has full access: set security.roles-path to the \
-                 roles.toml that `tinykv cert issue` writes"
-            );
-        }
-        Ok(Access { security, rights })
     }
 }

@@ -1,7 +1,8 @@
 //! Layers, origins, problems and spelling of the configuration, from text in to text out.
 
-use super::*;
 use types::Code;
+
+use super::*;
 
 fn with_file(text: &str) -> Sources {
     Sources {
@@ -529,7 +530,7 @@ pd-heartbeat-tick-interval = \"1ms\"
     "#);
     // Only the listeners of this process clash.
     let alone = Sources {
-        roles: crate::Roles { scheduler: false, store: true },
+        roles: Roles { scheduler: false, store: true },
         settings: vec!["server.addr=127.0.0.1:2379".to_owned()],
         ..Sources::new(Base::Server)
     };

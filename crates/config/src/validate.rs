@@ -4,12 +4,11 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use types::{Code, typed::AddressError};
 
-use crate::Roles;
-
 use super::{
     Address, ByteSize, Config, EngineKind, Machine, Origin, Problem, SyncMode,
     load::{find, is_compiled_in},
 };
+use crate::Roles;
 
 /// More stores in one process are a mistake: each has threads and files of its own.
 const STORES_MAX: usize = 100;

@@ -6,10 +6,10 @@
 
 use std::{collections::HashMap, sync::LazyLock};
 
-use super::Role::{self, Admin, Peer, Read, Write};
+use crate::auth::Role::{self, Admin, Peer, Read, Write};
 
 /// Over HTTP the method says what is wanted, whatever the path.
-pub(super) const HTTP: &str = "HTTP";
+pub(crate) const HTTP: &str = "HTTP";
 
 /// Service, role, and the methods that need it.
 const METHODS: &[(&str, Role, &str)] = &[
@@ -92,7 +92,7 @@ fn methods() -> impl Iterator<Item = ((&'static str, &'static str), Role)> {
 }
 
 /// The role that a method needs. `None`: it is none that is known here.
-pub(super) fn needed(service: &str, method: &str) -> Option<Role> {
+pub(crate) fn needed(service: &str, method: &str) -> Option<Role> {
     static ALL: LazyLock<HashMap<(&str, &str), Role>> = LazyLock::new(|| methods().collect());
     let all: &HashMap<(&str, &str), Role> = &ALL;
     all.get(&(service, method)).copied()

@@ -1,7 +1,11 @@
 //! Assembles a scheduler: its state on disk, its services, its clock.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
 
+use config::{ApiModeSource, Config, StartError, StopCause, restore_placement};
 use proto::{
     etcdserverpb::{cluster_server::ClusterServer, kv_server::KvServer},
     health::health_server::HealthServer,
@@ -13,62 +17,61 @@ use proto::{
     meta_storagepb::meta_storage_server::MetaStorageServer,
     pdpb::pd_server::PdServer,
 };
+use rpc::{
+    local::LocalScheduler,
+    monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
+    net::listen::{self, Protocol, bind_when_available, local_addr},
+    process::{Process, blocking},
+};
 use runtime::{Fs, Rng, sim::SimFs};
 use scheduler::{Carrier, Error, Leadership, Lesson, SchedulerHandle};
 use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
-    Config, StartError, StopCause,
-    cluster_metrics::ClusterMetrics,
-    config::{ApiModeSource, restore_placement},
-    http::{self, probes::Probes},
-    listen::{self, Protocol},
-    members::{self, Forward, MembersService, Own, begin::Newcomer},
-    metrics::Metrics,
-    mux::{SchedulerDoor, SchedulerMux},
-    placement::Local,
-    recovery::{self, majorities::Majorities},
-    server::Process,
+    http_api,
+    members::{self, Forward, MembersService, Own, join::Newcomer},
+    monitoring::{metrics::ClusterMetrics, store_states},
+    recovery::{self, quorum_loss::QuorumRecovery},
     service::{
         etcd::EtcdService,
-        health::HealthService,
         keyspace::KeyspaceService,
         meta_storage::MetaStorageService,
+        mux::{SchedulerGate, SchedulerMux},
         pd::{Member, PdService},
         placement::PlacementService,
         regions_recovery::RegionsRecoveryService,
     },
-    store_node::{bind, blocking, local_addr},
-    store_watch,
 };
 
 /// A running scheduler member.
 #[derive(Debug)]
-pub(crate) struct SchedulerNode {
+pub struct SchedulerNode {
     addr: Option<SocketAddr>,
+    address: String,
     scheduler: SchedulerHandle,
-    local: Arc<Local>,
+    own: Own,
+    local: Arc<LocalScheduler>,
 }
 
 impl SchedulerNode {
     /// Starts the scheduler number `nth` of a process, from 0; what it runs goes into `tasks`. An empty address opens
     /// no socket. One that has others may follow, or wait for them, when this returns.
-    pub(crate) async fn start(
+    pub async fn start(
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
         tasks: &mut JoinSet<()>,
     ) -> Result<SchedulerNode, StartError> {
-        let listener = bind(&config.scheduler.addr).await?;
+        let listener = bind_when_available(&config.scheduler.addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let address = match addr {
             Some(addr) => config.scheduler_address(0, addr),
             None => "embedded-scheduler".to_owned(),
         };
-        let door = SchedulerDoor::new(Newcomer::new(config));
+        let gate = SchedulerGate::new(Newcomer::new(config));
         if let Some(listener) = listener {
-            tasks.spawn(listen::serve(listener, Protocol::Any, door.clone(), process.entrance()));
+            tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
         }
         let (carrier, queue) = members::carrier();
         let scheduler = open(config, nth, process, &address, carrier).await?;
@@ -85,20 +88,20 @@ impl SchedulerNode {
         let member = Member {
             name: config.node.name.clone(),
             id: scheduler.member_id(),
-            client_address: address,
+            client_address: address.clone(),
             is_learner: false,
         };
         let cluster_id = scheduler.cluster_id();
         let max_replicas = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
         tasks.spawn(push_orders(pd.clone(), process.clone()));
-        tasks.spawn(store_watch::run(scheduler.clone(), process.clone()));
+        tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
         let internal = PlacementService::new(scheduler.clone(), pd.clone(), own.clone());
-        let majorities = Majorities::new(scheduler.clone(), process);
+        let majorities = QuorumRecovery::new(scheduler.clone(), process);
         tasks.spawn(majorities.clone().run(process.clone()));
         let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
         let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
-        door.open(SchedulerMux {
+        gate.open(SchedulerMux {
             pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
             keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
             meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id)),
@@ -109,7 +112,7 @@ impl SchedulerNode {
             members: MembersServer::new(MembersService::new(own.clone(), process.phase()))
                 .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
             health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
-            http: http::pd_api::router(probes, pd.clone(), majorities),
+            http: http_api::router(probes, pd.clone(), majorities),
             forward: Forward::new(pd.clone()),
         });
         let (stopper, watched) = (process.clone(), scheduler.clone());
@@ -119,23 +122,22 @@ impl SchedulerNode {
                 () = listen::until_draining(stopper.phase()) => {}
             }
         });
-        let others = Arc::default();
-        let local = Arc::new(Local { cluster_id, pd, internal, own, others });
-        Ok(SchedulerNode { addr, scheduler, local })
+        let local = Arc::new(local_scheduler(pd, internal, own.clone()));
+        Ok(SchedulerNode { addr, address, scheduler, own, local })
     }
 
     /// What others dial to reach it.
-    pub(crate) fn address(&self) -> &str {
-        &self.local.pd.member().client_address
+    pub fn address(&self) -> &str {
+        &self.address
     }
 
     /// Tells it where another one is. After a restart nobody else may know that.
-    pub(crate) fn meet(&self, other: &SchedulerNode) {
-        self.local.own.hear(other.scheduler.member_id(), other.address());
+    pub fn meet(&self, other: &SchedulerNode) {
+        self.own.hear(other.scheduler.member_id(), other.address());
     }
 
     /// Returns when somebody leads the cluster: one that is alone does so from the beginning.
-    pub(crate) async fn wait_for_leader(&self) {
+    pub async fn wait_for_leader(&self) {
         let mut leadership = self.scheduler.leadership();
         if leadership.borrow().leader.is_none() {
             tracing::info!("waiting for most of the schedulers");
@@ -144,18 +146,19 @@ impl SchedulerNode {
         let _ = leadership.wait_for(|leadership| leadership.leader.is_some()).await;
     }
 
-    pub(crate) fn addr(&self) -> Option<SocketAddr> {
+    /// The bound address, if there is one.
+    pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
     /// Its services, for a store in the same process.
-    pub(crate) fn local(&self) -> Arc<Local> {
+    pub fn local(&self) -> Arc<LocalScheduler> {
         Arc::clone(&self.local)
     }
 
     /// Has another member lead, if one can. Whoever needs the leader then does not wait for an election when this process
     /// is gone.
-    pub(crate) async fn hand_over(&self) {
+    pub async fn hand_over(&self) {
         if self.scheduler.transfer_leader(None).is_ok() {
             let patience = limits::SCHEDULER_TICK * limits::SCHEDULER_ELECTION_TICKS;
             let _ = tokio::time::timeout(patience, self.scheduler.deposed()).await;
@@ -163,10 +166,25 @@ impl SchedulerNode {
     }
 
     /// Makes its state durable and stops. Blocks.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         if let Err(error) = self.scheduler.shutdown() {
             tracing::error!(%error, code = %error.code(), "the scheduler had stopped before");
         }
+    }
+}
+
+/// Exposes a member's services to the stores of the same process.
+fn local_scheduler(pd: PdService, internal: PlacementService, own: Own) -> LocalScheduler {
+    LocalScheduler {
+        cluster_id: pd.cluster_id(),
+        header: pd.request_header(),
+        scheduler: pd.scheduler().clone(),
+        security: pd.security().clone(),
+        pd: Box::new(pd.clone()),
+        internal: Box::new(internal),
+        heartbeats: Box::new(move |reports| pd.serve_heartbeats(reports)),
+        addresses: Box::new(move || own.addresses()),
+        others: OnceLock::new(),
     }
 }
 
@@ -192,9 +210,9 @@ async fn open(
         0 => data.join("scheduler"),
         _ => data.join(format!("scheduler-{}", nth + 1)),
     };
-    if members::begin::must_begin(config, &*fs, &dir)? {
+    if members::join::must_begin(config, &*fs, &dir)? {
         let security = &process.access.security;
-        members::begin::begin(config, fs.clone(), &dir, address, process.api_source, security)
+        members::join::begin(config, fs.clone(), &dir, address, process.api_source, security)
             .await?;
     }
     let (files, folder) = (fs.clone(), dir.clone());

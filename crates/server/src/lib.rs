@@ -1,61 +1,24 @@
-//! Processes and wires: the only gRPC server of the project.
+//! Starts and stops one process of a cluster: a scheduler, a store, or both.
 //!
-//! [`Server::start`] assembles a scheduler, a store, or both in one process; `service/` has one function per RPC;
-//! protobuf messages and the inside's types meet in `convert.rs`, `convert_txn.rs` and `errors.rs`, and in [`client::wire`],
-//! which has what clients need too.
+//! [`Server::start`] binds the sockets first, so that a taken port fails early. It then opens the scheduler's state and the
+//! store's engine, registers the store, and starts the services. A store waits for a scheduler that is unreachable.
 //!
-//! Order of start: sockets first (a port that is taken costs nothing), then the scheduler's state, then the store's
-//! engine, its place in the cluster, and last the services. A store whose scheduler is not there waits for it. Order of
-//! stop: other stores take over what is led here, no new requests, those under way end, the store writes what waits, the
-//! scheduler last.
+//! [`Server::shutdown`] transfers leadership to other stores, rejects new requests and waits for those in flight. It then
+//! flushes the store and stops the scheduler last.
 #![forbid(unsafe_code)]
 
-mod aside;
-mod certificates;
-mod cluster_metrics;
-pub mod config;
-mod convert;
-mod convert_txn;
-mod deadlocks;
-mod disk;
-mod entrance;
-mod error;
-mod errors;
-mod forward;
-mod hand_over;
-mod handlers;
-mod http;
-mod leadership;
-mod listen;
-mod log_file;
-pub mod logging;
-mod members;
-mod memory_quota;
-mod metrics;
-mod mux;
-mod placement;
-mod reads;
-pub mod recovery;
-mod resolver;
-mod rights;
-mod scheduler_node;
 mod server;
-mod service;
-mod store_data;
-mod store_metrics;
-mod store_node;
-mod store_watch;
-mod syncs;
-mod timer;
-mod transport;
-mod unreported;
-mod version_gc;
-mod waiting;
 
-pub use config::Config;
-pub use error::{StartError, StopCause};
-pub use memory_quota::{limit_resident, resident_bytes};
-pub use server::{Ready, Roles, Server};
+pub use config::{self, Config, Roles, StartError, StopCause};
+pub use rpc::{
+    TIKV_VERSION,
+    admission::memory_quota::{limit_resident, resident_bytes},
+    monitoring::logging,
+};
+pub use server::{Ready, Server};
 
-/// The version that this server reports to TiKV clients: the one whose interfaces it has.
-pub const TIKV_VERSION: &str = "8.5.0";
+/// Recovery from quorum loss or a lost scheduler, for `tinykv recover`.
+pub mod recovery {
+    pub use scheduler_server::recovery::*;
+    pub use store_server::read_store;
+}

@@ -2,41 +2,24 @@
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
+use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause, bytes};
 use futures_util::future::BoxFuture;
-use runtime::{Clock, Fs, real::RealClock, real::RealFs};
+use rpc::{
+    admission::{large_requests::Aside, memory_quota::MemoryQuota},
+    monitoring::certificates,
+    net::{acceptor::Access, listen::Phase},
+    process::Process,
+};
+use runtime::real::RealClock;
+use scheduler_server::SchedulerNode;
 use storage::Storage;
-use tls::Security;
-use tokio::{sync::watch, task::JoinSet};
-use types::{ClusterId, Code, StoreId};
-
-use crate::{
-    Config, StartError, StopCause,
-    aside::Aside,
-    certificates,
-    config::{ApiModeSource, Machine},
-    entrance::{Access, Entrance},
-    listen::Phase,
-    memory_quota::MemoryQuota,
-    placement::Placement,
-    scheduler_node::SchedulerNode,
-    store_data::bytes,
-    store_node::StoreNode,
+use store_server::{
+    SchedulerClient, StoreNode,
     waiting::{self, Waiting},
 };
-
-/// What a process is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Roles {
-    /// Runs a scheduler.
-    pub scheduler: bool,
-    /// Runs a store.
-    pub store: bool,
-}
-
-impl Roles {
-    /// A whole cluster in one process.
-    pub const ALL: Roles = Roles { scheduler: true, store: true };
-}
+use tls::Security;
+use tokio::task::JoinSet;
+use types::{ClusterId, Code, StoreId};
 
 /// Where a started process listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,54 +47,6 @@ impl Ready {
     /// The status port of the first store.
     pub fn status(&self) -> Option<SocketAddr> {
         self.statuses.first().copied()
-    }
-}
-
-/// What the parts of a process share: time, files, how it speaks with others, phases, and a way to say that it is over.
-#[derive(Clone, Debug)]
-pub(crate) struct Process {
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) fs: Arc<dyn Fs>,
-    pub(crate) access: Access,
-    pub(crate) phase: watch::Sender<Phase>,
-    pub(crate) stopped: watch::Sender<Option<StopCause>>,
-    pub(crate) aside: Aside,
-    /// Memory of answers. Several stores of a process share it: each alone could not answer what one store of its size can.
-    pub(crate) answers: MemoryQuota,
-    pub(crate) api_source: ApiModeSource,
-}
-
-impl Process {
-    pub(crate) fn new(access: Access) -> Process {
-        Process {
-            clock: Arc::new(RealClock::new()),
-            fs: Arc::new(RealFs::new()),
-            access,
-            phase: watch::Sender::new(Phase::Running),
-            stopped: watch::Sender::new(None),
-            aside: Aside::default(),
-            answers: MemoryQuota::new(0),
-            api_source: ApiModeSource::Setting,
-        }
-    }
-
-    /// The phase, to wait for.
-    pub(crate) fn phase(&self) -> watch::Receiver<Phase> {
-        self.phase.subscribe()
-    }
-
-    /// What its ports do with those who come.
-    pub(crate) fn entrance(&self) -> Entrance {
-        Entrance::new(self.access.clone(), self.phase(), self.aside.clone())
-    }
-
-    /// Says that a part has failed for good. The first cause stays.
-    pub(crate) fn stop(&self, cause: StopCause) {
-        self.stopped.send_if_modified(|stopped| {
-            let first = stopped.is_none();
-            stopped.get_or_insert(cause);
-            first
-        });
     }
 }
 
@@ -167,7 +102,7 @@ impl Server {
         Box::pin(async move {
             check_data_dir(&config)?;
             let config = Arc::new(config);
-            let access = config.security.access(config.storage.api)?;
+            let access = Access::open(&config.security, config.storage.api)?;
             // Started first, so that a store also warns while it waits for the scheduler.
             let mut monitor = JoinSet::new();
             monitor.spawn(certificates::monitor(access.security.clone()));
@@ -217,8 +152,8 @@ impl Server {
             scheduler.wait_for_leader().await;
         }
         let placement = match schedulers.first() {
-            Some(scheduler) => Placement::Local(scheduler.local()),
-            None => Placement::remote(&config.scheduler.endpoints, &access.security)?,
+            Some(scheduler) => SchedulerClient::Local(scheduler.local()),
+            None => SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?,
         };
         let mut stores = Vec::new();
         for nth in 0..if roles.store { config.node.stores } else { 0 } {

@@ -27,7 +27,7 @@ type Connection = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The threads, which are started when they are needed first. Clones are the same.
 #[derive(Clone)]
-pub(crate) struct Aside(Arc<Threads>);
+pub struct Aside(Arc<Threads>);
 
 struct Threads {
     count: usize,
@@ -44,7 +44,7 @@ enum State {
 
 impl Aside {
     /// So many threads.
-    pub(crate) fn new(count: usize) -> Aside {
+    pub fn new(count: usize) -> Aside {
         Aside::calm_after(CALM, count)
     }
 
@@ -53,7 +53,7 @@ impl Aside {
     }
 
     /// Serves a connection until it ends: on the threads of the caller, or here while it has something large.
-    pub(crate) async fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
+    pub async fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let mut connection: Connection = Box::pin(connection);
         while let Some(busy) = Stay::at(Place::Front, connection, self.0.calm).await {
             let Some(threads) = self.0.threads() else { return busy.await };
@@ -69,7 +69,7 @@ impl Aside {
     }
 
     /// Ends what runs here. Blocks.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         let before = std::mem::replace(&mut *self.0.state(), State::Gone);
         drop(before);
     }

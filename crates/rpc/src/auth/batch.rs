@@ -3,28 +3,29 @@
 use proto::tikvpb::{BatchCommandsRequest, batch_commands_request::request::Cmd as Command};
 use tonic::Status;
 
-use super::{Limits, Role, space::command_is_in, table::needed};
-use crate::entrance::Caller;
+use super::{Limits, Role, key_scope::command_is_in};
+use crate::{methods::needed, net::acceptor::Caller};
 
 /// What the client of one stream may do.
-pub(crate) struct StreamRights {
+pub struct StreamRights {
     caller: Caller,
     /// The client's limits when the stream began. If they change, the client has to begin another stream.
     limits: Option<Limits>,
 }
 
 impl StreamRights {
-    pub(crate) fn new(caller: Caller) -> StreamRights {
+    /// Records the caller's limits at the start of a stream.
+    pub fn new(caller: Caller) -> StreamRights {
         StreamRights { limits: Limits::of(&caller), caller }
     }
 
     /// The client's limits. `None` means that it may write every key.
-    pub(crate) fn limits(&self) -> Option<&Limits> {
+    pub fn limits(&self) -> Option<&Limits> {
         self.limits.as_ref()
     }
 
     /// Refuses a batch unless all of its commands are allowed.
-    pub(crate) fn check(&self, batch: &BatchCommandsRequest) -> Result<(), Status> {
+    pub fn check(&self, batch: &BatchCommandsRequest) -> Result<(), Status> {
         let commands = || batch.requests.iter().filter_map(|request| request.cmd.as_ref());
         let role = commands().filter_map(needed_by_command).max();
         role.map_or(Ok(()), |role| self.caller.check(role))?;

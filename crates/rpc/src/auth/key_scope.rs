@@ -1,7 +1,7 @@
 //! Keys below a prefix, and which requests are about them alone.
 //!
 //! Each request of TiKV's protocol says of itself whether it is: there is no default that a new one could slip through. A request that
-//! names only a transaction is let in, and finds only locks below the prefix (`service/txn.rs`).
+//! names only a transaction is let in, and finds only locks below the prefix (`store-server/kv/txn/mod.rs`).
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ const ALIAS_MARKER: &[u8] = b"primary-of:";
 
 /// What a caller with a prefix has named as a transaction's primary key.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Primary {
+pub enum Primary {
     /// A key below the prefix.
     Inside,
     /// The alias for the primary of the lock on this key, which is below the prefix.
@@ -28,7 +28,7 @@ pub(crate) enum Primary {
 
 /// The keys below a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Space {
+pub struct Space {
     prefix: Bytes,
     /// Bytes of a key before what people call it: in API mode v2 a kind and a keyspace.
     skipped: usize,
@@ -41,14 +41,14 @@ impl Space {
     }
 
     /// Whether a key is one of them.
-    pub(crate) fn has(&self, key: &[u8]) -> bool {
+    pub fn has(&self, key: &[u8]) -> bool {
         // In API v2 the SQL keys (`m…`, `t…`) belong to no keyspace, and so to no prefix.
         let is_in_keyspace = self.skipped == 0 || matches!(key.first(), Some(b'r' | b'x'));
         is_in_keyspace && key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
     }
 
     /// The same for a key in the form that region bounds have. `mode` is the key mode of an API v1 cluster.
-    pub(crate) fn has_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
+    pub fn has_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
         let has_encoded = || key::decode_exact(stored).is_some_and(|key| self.has(&key));
         match mode {
             _ if self.skipped != 0 => has_encoded(),
@@ -71,7 +71,7 @@ impl Space {
     }
 
     /// Classifies the primary key in a request.
-    pub(crate) fn primary(&self, named: &[u8]) -> Primary {
+    pub fn primary(&self, named: &[u8]) -> Primary {
         if self.has(named) {
             return Primary::Inside;
         }
@@ -94,7 +94,7 @@ impl Space {
     }
 
     /// Whether all of `keys` are below the prefix.
-    pub(crate) fn has_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
+    pub fn has_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         keys.into_iter().all(|key| self.has(key))
     }
 
@@ -124,7 +124,7 @@ impl fmt::Display for Space {
 }
 
 /// A request that says which keys it is about.
-pub(crate) trait InSpace {
+pub trait InSpace {
     /// Whether it is about keys of `space` alone.
     fn is_in(&self, space: &Space) -> bool;
 }
@@ -167,7 +167,7 @@ requests! {
     kvrpcpb::BatchRollbackRequest: |r, space| space.has_all(&r.keys);
     kvrpcpb::ScanLockRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
     kvrpcpb::ResolveLockRequest: |r, space| space.has_all(&r.keys);
-    // The store checks that the transaction has a lock below the prefix (`service/txn_guard.rs`).
+    // The store checks that the transaction has a lock below the prefix (`store-server/kv/txn/guard.rs`).
     kvrpcpb::CheckTxnStatusRequest: |_r, _space| true;
     kvrpcpb::TxnHeartBeatRequest: |r, space| space.has(&r.primary_lock);
     kvrpcpb::CheckSecondaryLocksRequest: |r, space| space.has_all(&r.keys);

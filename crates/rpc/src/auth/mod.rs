@@ -1,32 +1,33 @@
-//! Who may do what: names of certificates have roles, and each request needs one (`table.rs`).
+//! Who may do what: names of certificates have roles, and each request needs one (`methods.rs`).
 //!
 //! Without a file of roles every certificate of the authority may do everything, as in TiKV. With one, a name that is not in it
 //! may do nothing. The file is read anew when it changes, and counts from then on for open connections too: what somebody has
 //! lost, he has lost at once.
 
 mod batch;
+mod key_scope;
 mod limits;
 mod redact;
-mod space;
-mod table;
 
 use std::{collections::BTreeMap, path::Path};
 
+use config::StartError;
 use http::Method;
 use serde::Deserialize;
 use tls::Watched;
 use types::{ApiMode, Bytes, Code, typed};
 
-pub(crate) use batch::StreamRights;
-pub(crate) use limits::Limits;
-pub(crate) use redact::Redact;
-pub(crate) use space::{InSpace, Primary, Space};
+use crate::methods;
 
-use crate::StartError;
+pub use batch::StreamRights;
+pub use key_scope::InSpace;
+pub use key_scope::{Primary, Space};
+pub use limits::Limits;
+pub use redact::Redact;
 
 /// What a certificate may be for. Each role has the rights of those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Role {
+pub enum Role {
     /// Reads data, and what the scheduler knows.
     Read,
     /// Writes data.
@@ -83,7 +84,7 @@ impl TryFrom<String> for Right {
 
 /// The rights of names.
 #[derive(Debug)]
-pub(crate) struct Rights {
+pub struct Rights {
     names: Watched<BTreeMap<String, Right>>,
     api: std::sync::Mutex<ApiMode>,
 }
@@ -106,7 +107,7 @@ impl Rights {
     }
 
     /// Sets the cluster's API mode, which a node without `storage.api` learns only after it has started.
-    pub(crate) fn set_api(&self, api: ApiMode) {
+    pub fn set_api(&self, api: ApiMode) {
         *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = api;
     }
 
@@ -149,10 +150,10 @@ impl Rights {
 /// The role that a request needs, by its path. What is no method of gRPC is HTTP.
 pub(crate) fn needed_by_request(method: &Method, path: &str, is_grpc: bool) -> Role {
     let named = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    match named.and_then(|(service, method)| table::needed(service, method)) {
+    match named.and_then(|(service, method)| methods::needed(service, method)) {
         Some(role) => role,
         None if is_grpc => Role::Peer,
-        None => table::needed(table::HTTP, method.as_str()).unwrap_or(Role::Admin),
+        None => methods::needed(methods::HTTP, method.as_str()).unwrap_or(Role::Admin),
     }
 }
 

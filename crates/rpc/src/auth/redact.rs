@@ -9,7 +9,7 @@ use types::Bytes;
 use super::Space;
 
 /// A response, or a part of one, that may name keys which the request did not.
-pub(crate) trait Redact {
+pub trait Redact {
     /// Removes the keys outside `space`.
     fn redact(&mut self, space: &Space);
 }

@@ -9,7 +9,7 @@ use crate::convert;
 const REPLICAS_PER_PART: usize = 256;
 
 /// An inventory in parts, and what the store says of itself.
-pub(crate) fn to_parts(
+pub fn to_parts(
     inventory: &Inventory,
     store: proto::metapb::Store,
 ) -> Vec<internal::InventoryPart> {
@@ -28,7 +28,7 @@ pub(crate) fn to_parts(
 }
 
 /// The inventory that begins with `head`, without replicas; `None` if it is one from the future.
-pub(crate) fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
+pub fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
     let api_mode: ApiMode = convert::api_mode(head.api_mode)?;
     Some(Inventory {
         cluster_id: ClusterId(head.cluster_id),
@@ -56,7 +56,7 @@ fn replica_to_proto(replica: &Replica) -> internal::Replica {
 }
 
 /// A replica from the wire. Data of an unknown kind are none that anybody should build on.
-pub(crate) fn replica(replica: internal::Replica) -> Replica {
+pub fn replica(replica: internal::Replica) -> Replica {
     let point = |point: Option<internal::LogPoint>| {
         let internal::LogPoint { term, index } = point.unwrap_or_default();
         LogPoint { term, index }

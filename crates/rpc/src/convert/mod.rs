@@ -1,21 +1,24 @@
 //! Protobuf to the inside's types and back: what only servers need; the rest is the client's. Nothing below this crate
 //! sees a protobuf message.
 
-use proto::{eraftpb, internal, kvrpcpb, pdpb};
-use scheduler::{Instruction, Order, PeerChange, PeerChangeKind};
+pub mod inventory;
+pub mod raft_message;
+
+use proto::{eraftpb, internal, kvrpcpb, metapb, pdpb};
+use scheduler::{Instruction, Order, PeerChange, PeerChangeKind, Store, StoreState};
 use storage::KvPair;
 use types::{
-    ApiVersion, ClusterId, FeatureLevel, Incarnation, KeyRange, PeerId, RegionId, RequestContext,
-    Seen, Standing, StoreId, TimeStamp,
+    ApiVersion, ClusterId, Code, FeatureLevel, Incarnation, KeyRange, PeerId, RegionId,
+    RequestContext, Seen, Standing, StoreId, TimeStamp,
 };
 
-pub(crate) use client::wire::{
+pub use client::wire::{
     api_mode, api_mode_to_proto, epoch, epoch_to_proto, key_mode, key_mode_to_proto, peer,
     peer_to_proto, region, region_to_proto,
 };
 
 /// The context of a request. A missing one is a context that names nothing; the store refuses it.
-pub(crate) fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
+pub fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
     let Some(context) = context else { return RequestContext::default() };
     RequestContext {
         cluster_id: ClusterId(context.cluster_id),
@@ -38,7 +41,7 @@ pub(crate) fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
 }
 
 /// What a store has seen, for the wire. The cluster is filled in by whoever sends it.
-pub(crate) fn seen_to_proto(store: StoreId, seen: &Seen) -> internal::ReportSeenRequest {
+pub fn seen_to_proto(store: StoreId, seen: &Seen) -> internal::ReportSeenRequest {
     internal::ReportSeenRequest {
         cluster_id: 0,
         store_id: store.0,
@@ -51,7 +54,7 @@ pub(crate) fn seen_to_proto(store: StoreId, seen: &Seen) -> internal::ReportSeen
 }
 
 /// What a store has seen, from the wire.
-pub(crate) fn seen(request: &internal::ReportSeenRequest) -> Seen {
+pub fn seen(request: &internal::ReportSeenRequest) -> Seen {
     Seen {
         id: request.highest_id,
         timestamp: TimeStamp(request.timestamp),
@@ -62,7 +65,7 @@ pub(crate) fn seen(request: &internal::ReportSeenRequest) -> Seen {
 }
 
 /// What a store remembers of its standing.
-pub(crate) fn standing(standing: internal::Standing) -> Standing {
+pub fn standing(standing: internal::Standing) -> Standing {
     let one = |one: internal::Incarnation| Incarnation { counter: one.counter, number: one.number };
     Standing {
         level: FeatureLevel::from_wire(standing.feature_level),
@@ -72,7 +75,7 @@ pub(crate) fn standing(standing: internal::Standing) -> Standing {
 }
 
 /// The same for the wire.
-pub(crate) fn standing_to_proto(standing: &Standing) -> internal::Standing {
+pub fn standing_to_proto(standing: &Standing) -> internal::Standing {
     let one =
         |one: &Incarnation| internal::Incarnation { counter: one.counter, number: one.number };
     internal::Standing {
@@ -83,17 +86,17 @@ pub(crate) fn standing_to_proto(standing: &Standing) -> internal::Standing {
 }
 
 /// A range from the wire.
-pub(crate) fn key_range(range: kvrpcpb::KeyRange) -> KeyRange {
+pub fn key_range(range: kvrpcpb::KeyRange) -> KeyRange {
     KeyRange { start: range.start_key, end: range.end_key }
 }
 
 /// A pair for the wire.
-pub(crate) fn pair_to_proto(pair: KvPair) -> kvrpcpb::KvPair {
+pub fn pair_to_proto(pair: KvPair) -> kvrpcpb::KvPair {
     kvrpcpb::KvPair { key: pair.key, value: pair.value, ..kvrpcpb::KvPair::default() }
 }
 
 /// An order for the wire, without a header.
-pub(crate) fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
+pub fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
     let mut out = pdpb::RegionHeartbeatResponse {
         region_id: order.region.0,
         region_epoch: Some(epoch_to_proto(order.epoch)),
@@ -122,7 +125,7 @@ pub(crate) fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
 }
 
 /// An order from the wire; `None` if it is none, or one that this version does not know.
-pub(crate) fn order(answer: pdpb::RegionHeartbeatResponse) -> Option<Order> {
+pub fn order(answer: pdpb::RegionHeartbeatResponse) -> Option<Order> {
     let instruction = if let Some(change) = &answer.change_peer {
         Instruction::ChangePeer(peer_change(change)?)
     } else if let Some(several) = &answer.change_peer_v2 {
@@ -162,6 +165,29 @@ fn peer_change(change: &pdpb::ChangePeer) -> Option<PeerChange> {
         eraftpb::ConfChangeType::RemoveNode => PeerChangeKind::Remove,
     };
     Some(PeerChange { kind, peer: change.peer.as_ref().map(peer)? })
+}
+
+/// Decodes the metadata of a store.
+pub fn store_from_proto(store: metapb::Store) -> Store {
+    Store {
+        id: StoreId(store.id),
+        address: store.address,
+        state: u8::try_from(store.state).ok().and_then(StoreState::from_byte).unwrap_or_default(),
+        labels: store.labels.into_iter().map(|label| (label.key, label.value)).collect(),
+        version: store.version,
+        git_hash: store.git_hash,
+        peer_address: store.peer_address,
+        status_address: store.status_address,
+        deploy_path: store.deploy_path,
+        start_timestamp: store.start_timestamp,
+    }
+}
+
+/// `message` with its code and remedy, and with what TiKV calls the error: programs look for that.
+pub fn with_remedy(message: &str, code: Code) -> String {
+    let entry = code.entry();
+    let text = format!("{message} [{code}]; try: {}", entry.remedy);
+    if entry.alias.is_empty() { text } else { format!("{text} ({})", entry.alias) }
 }
 
 #[cfg(test)]

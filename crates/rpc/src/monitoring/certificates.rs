@@ -6,7 +6,7 @@ use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use runtime::{Clock as _, real::RealClock};
 use tls::{Certificate, Report, Security, Urgency};
 
-use crate::metrics::gauges;
+use super::metrics::gauges;
 
 /// How often the files are checked for changes and the certificates for expiry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,7 +16,7 @@ const REPEAT: Duration = Duration::from_secs(24 * 3600);
 const REPEAT_URGENT: Duration = Duration::from_secs(3600);
 
 /// Reloads changed certificates and logs warnings, until the future is dropped. Returns at once without TLS.
-pub(crate) async fn monitor(security: Security) {
+pub async fn monitor(security: Security) {
     let (clock, mut logged) = (RealClock::new(), Logged::default());
     while let Some(report) = security.report() {
         for (urgency, warning) in logged.due(&report, clock.wall()) {

@@ -11,24 +11,22 @@ use tls::Report;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, codegen::BoxStream, metadata::MetadataValue};
 
-use crate::{
-    entrance::Caller,
+use crate::net::{
+    acceptor::Caller,
     listen::{Phase, until_draining},
 };
 
 /// Says whether this process serves. It does until it drains.
 #[derive(Clone, Debug)]
-pub(crate) struct HealthService {
+pub struct HealthService {
     /// The services of the port; the empty name stands for all of them.
     services: &'static [&'static str],
     phase: watch::Receiver<Phase>,
 }
 
 impl HealthService {
-    pub(crate) fn new(
-        services: &'static [&'static str],
-        phase: watch::Receiver<Phase>,
-    ) -> HealthService {
+    /// Creates a service that reports on `services` according to the phase of the process.
+    pub fn new(services: &'static [&'static str], phase: watch::Receiver<Phase>) -> HealthService {
         HealthService { services, phase }
     }
 

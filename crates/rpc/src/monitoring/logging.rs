@@ -14,6 +14,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use config::{LogFormat, LogLevel, LogSettings};
 use runtime::{Clock, real::RealClock};
 use tracing::{
     Event, Subscriber,
@@ -30,25 +31,26 @@ use tracing_subscriber::{
 };
 use types::limits::LOG_RECORDS_WAITING_MAX;
 
-use crate::{
-    config::{LogFormat, LogLevel, LogSettings},
-    log_file::LogFile,
-};
+use super::log_file::LogFile;
 
-pub use crate::log_file::Reopen;
+pub use super::log_file::Reopen;
 
 /// The crates of this workspace. Others' records are written from `warn` on: their debug records are for their
 /// authors.
-const OURS: [&str; 11] = [
+const OURS: [&str; 15] = [
     "bench",
     "chaos",
     "client",
+    "config",
     "engine",
     "raft",
+    "rpc",
     "runtime",
     "scheduler",
+    "scheduler_server",
     "server",
     "storage",
+    "store_server",
     "tinykv",
     "types",
 ];
@@ -218,7 +220,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use super::*;
-    use crate::config::Config;
+    use config::Config;
 
     #[derive(Clone, Default)]
     struct Sink(Arc<Mutex<Vec<u8>>>);

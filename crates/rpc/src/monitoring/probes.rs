@@ -11,23 +11,24 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use config::StopCause;
 use serde::Deserialize;
 use tokio::sync::watch;
 
-use crate::{
-    StopCause, certificates::CertificateMetrics, listen::Phase, metrics::Metrics, server::Process,
-};
+use super::{certificates::CertificateMetrics, metrics::Metrics};
+use crate::{net::listen::Phase, process::Process};
 
 /// What the probes look at.
 #[derive(Clone, Debug)]
-pub(crate) struct Probes {
+pub struct Probes {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) stopped: watch::Receiver<Option<StopCause>>,
 }
 
 impl Probes {
-    pub(crate) fn new(process: &Process, metrics: Metrics) -> Probes {
+    /// Creates the probes of `process`. Adds the certificate metrics to `metrics`.
+    pub fn new(process: &Process, metrics: Metrics) -> Probes {
         let metrics = Arc::new(metrics.with(CertificateMetrics(process.access.security.clone())));
         Probes { metrics, phase: process.phase(), stopped: process.stopped.subscribe() }
     }
@@ -39,7 +40,7 @@ struct Verbosity {
 }
 
 /// The paths of the probes.
-pub(crate) fn router(probes: Probes) -> Router {
+pub fn router(probes: Probes) -> Router {
     Router::new()
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
@@ -49,7 +50,7 @@ pub(crate) fn router(probes: Probes) -> Router {
 }
 
 /// The same paths while the process waits for something before it can start: alive, and not ready because of `reason`.
-pub(crate) fn starting(reason: &str) -> Router {
+pub fn starting(reason: &str) -> Router {
     let text = format!("- is starting: {reason}\nnot ready\n");
     let not_ready = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, text));
     Router::new().route("/livez", get(async || "ok\n")).fallback(not_ready)

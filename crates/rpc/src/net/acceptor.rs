@@ -20,10 +20,11 @@ use std::{
     time::Duration,
 };
 
+use config::{SecuritySettings, StartError};
 use futures_util::future::Either;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use tls::{Security, Stream};
+use tls::{PeerCheck, Security, Stream};
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -31,13 +32,12 @@ use tokio::{
 };
 use tonic::{Status, body::Body};
 use tower::Service;
-use types::{Code, limits::HANDSHAKE_TIMEOUT};
+use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT};
 
+use super::{listen::Phase, mux::is_grpc};
 use crate::{
-    aside::Aside,
-    listen::Phase,
-    mux::is_grpc,
-    rights::{InSpace, Rights, Role, Space, needed_by_request},
+    admission::large_requests::Aside,
+    auth::{InSpace, Rights, Role, Space, needed_by_request},
 };
 
 /// Says in a request that a node passes on who has sent it.
@@ -52,25 +52,57 @@ const RECORD_EVERY: Duration = Duration::from_secs(1);
 
 /// How a process speaks with others, and who may do what in it. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Access {
-    pub(crate) security: Security,
+pub struct Access {
+    /// The TLS setup.
+    pub security: Security,
     /// `None`: everybody may do everything who comes in.
-    pub(crate) rights: Option<Arc<Rights>>,
+    pub rights: Option<Arc<Rights>>,
+}
+
+impl Access {
+    /// Reads a server's certificates and roles. `api` is the API mode of the cluster.
+    ///
+    /// # Errors
+    /// The certificates or the roles can't be used.
+    pub fn open(settings: &SecuritySettings, api: ApiMode) -> Result<Access, StartError> {
+        let rights = if settings.roles_path.as_os_str().is_empty() {
+            None
+        } else {
+            Some(Arc::new(Rights::open(&settings.roles_path, api)?))
+        };
+        let peers = rights.clone().map(|rights| -> PeerCheck {
+            Box::new(move |name| {
+                let checked = rights.check(name, Role::Peer);
+                // The TLS error adds its own code.
+                checked.map_err(|why| why.replace(&format!(" [{}]", Code::RoleMissing), ""))
+            })
+        });
+        let security = settings.open_with(|files| Security::open_node(files, peers))?;
+        if security.has_tls() && rights.is_none() {
+            tracing::warn!(
+                "roles are not enforced, so every certificate of the CA has full access: set security.roles-path to the \
+                 roles.toml that `tinykv cert issue` writes"
+            );
+        }
+        Ok(Access { security, rights })
+    }
 }
 
 /// What all ports of a process have in common. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Entrance {
+pub struct Acceptor {
     access: Access,
-    pub(crate) phase: watch::Receiver<Phase>,
+    /// The phase of the process.
+    pub phase: watch::Receiver<Phase>,
     /// Where connections are served that have something large.
-    pub(crate) aside: Aside,
+    pub aside: Aside,
     refused: Arc<Refused>,
 }
 
-impl Entrance {
-    pub(crate) fn new(access: Access, phase: watch::Receiver<Phase>, aside: Aside) -> Entrance {
-        Entrance { access, phase, aside, refused: Arc::default() }
+impl Acceptor {
+    /// Creates an acceptor.
+    pub fn new(access: Access, phase: watch::Receiver<Phase>, aside: Aside) -> Acceptor {
+        Acceptor { access, phase, aside, refused: Arc::default() }
     }
 
     /// Finds out what a client speaks, and who it is. `None`: it was refused, or is gone.
@@ -119,7 +151,7 @@ pub(crate) enum Arrival {
 
 /// Who sent a request: among the extensions of those that came by TLS.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller(Arc<Known>);
+pub struct Caller(Arc<Known>);
 
 #[derive(Debug)]
 struct Known {
@@ -133,8 +165,8 @@ struct Known {
 
 impl Caller {
     /// Somebody, for tests.
-    #[cfg(test)]
-    pub(crate) fn anybody() -> Caller {
+    #[cfg(feature = "testing")]
+    pub fn anybody() -> Caller {
         let from = SocketAddr::from(([127, 0, 0, 1], 1));
         let (refused, security) = (Arc::default(), Security::default());
         Caller(Arc::new(Known { name: None, from, rights: None, refused, security }))
@@ -166,7 +198,7 @@ impl Caller {
     }
 
     /// Whether there is something that it may not do.
-    pub(crate) fn has_limits(&self) -> bool {
+    pub fn has_limits(&self) -> bool {
         self.0.rights.is_some()
     }
 
@@ -174,34 +206,34 @@ impl Caller {
     ///
     /// # Errors
     /// PERMISSION_DENIED, with the role that is missing.
-    pub(crate) fn check(&self, role: Role) -> Result<(), Status> {
+    pub fn check(&self, role: Role) -> Result<(), Status> {
         let Some(rights) = &self.0.rights else { return Ok(()) };
         rights.check(self.0.name.as_deref(), role).map_err(|why| self.refuse(why))
     }
 
     /// The common name in the caller's certificate.
-    pub(crate) fn name(&self) -> Option<&str> {
+    pub fn name(&self) -> Option<&str> {
         self.0.name.as_deref()
     }
 
     /// Whether the caller has `role`. Unlike [`check`](Caller::check), this logs nothing.
-    pub(crate) fn has_role(&self, role: Role) -> bool {
+    pub fn has_role(&self, role: Role) -> bool {
         self.0.rights.as_ref().is_none_or(|rights| rights.has_role(self.name(), role))
     }
 
     /// The keys that it may touch. `None`: all.
-    pub(crate) fn space(&self) -> Option<Space> {
+    pub fn space(&self) -> Option<Space> {
         self.0.rights.as_ref()?.space(self.0.name.as_deref()?)
     }
 
     /// A refusal of a request about other keys.
-    pub(crate) fn refuse_keys(&self, space: &Space) -> Status {
+    pub fn refuse_keys(&self, space: &Space) -> Status {
         let name = self.0.name.as_deref().unwrap_or_default();
         self.refuse(format!("{name} may touch only {space} [{}]", Code::RoleMissing))
     }
 
     /// Logs the rejection and returns PERMISSION_DENIED.
-    pub(crate) fn refuse(&self, why: String) -> Status {
+    pub fn refuse(&self, why: String) -> Status {
         let Known { name, from, refused, .. } = &*self.0;
         refused.record(*from, name.as_deref(), &why);
         Status::permission_denied(why)
@@ -212,7 +244,7 @@ impl Caller {
 ///
 /// # Errors
 /// The request is about others.
-pub(crate) fn space_of<Q: InSpace>(request: &tonic::Request<Q>) -> Result<Option<Space>, Status> {
+pub fn space_of<Q: InSpace>(request: &tonic::Request<Q>) -> Result<Option<Space>, Status> {
     let caller = request.extensions().get::<Caller>();
     let Some((caller, space)) = caller.and_then(|caller| Some((caller, caller.space()?))) else {
         return Ok(None);
@@ -241,7 +273,7 @@ pub(crate) fn name_sender<B>(request: &mut Request<B>) {
 /// A service as one connection has it.
 #[derive(Clone, Debug)]
 pub(crate) struct Admitted<S> {
-    pub(crate) service: S,
+    pub service: S,
     pub(crate) arrival: Arrival,
 }
 

@@ -1,10 +1,11 @@
-//! Listening sockets and connections: HTTP/2 settings, graceful end, one task per connection. Who may come in is `entrance.rs`.
+//! Listening sockets and connections: HTTP/2 settings, graceful end, one task per connection. Who may come in is `net/acceptor.rs`.
 //!
 //! Services are plain tower services over hyper, so that the hot path of a store is a comparison of a path prefix and
 //! a call, without a router in between.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
+use config::StartError;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -23,11 +24,11 @@ use tonic::body::Body;
 use tower::Service;
 use types::limits;
 
-use crate::{
-    entrance::{Admitted, Arrival, Entrance},
+use super::{
+    acceptor::{Acceptor, Admitted, Arrival},
     handlers::{Handlers, WithHandlers},
-    memory_quota::{Connection, Watched},
 };
+use crate::admission::memory_quota::{Connection, Watched};
 
 /// How long a connection in plain text lasts where that is not taken: enough to hear why. It ends, because a node that speaks both
 /// may have taken a broken handshake for no TLS, and would stay with that.
@@ -35,7 +36,7 @@ const UNWANTED_LASTS: Duration = Duration::from_secs(1);
 
 /// What a connection may speak.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub enum Protocol {
     /// HTTP/2 alone: gRPC.
     Http2,
     /// HTTP/2 or HTTP/1.1, told apart by the first bytes.
@@ -43,7 +44,7 @@ pub(crate) enum Protocol {
 }
 
 /// Opens a listening socket. Port 0 takes a free one.
-pub(crate) async fn bind(addr: &str) -> io::Result<TcpListener> {
+pub async fn bind(addr: &str) -> io::Result<TcpListener> {
     // A name that does not resolve is like an address that the machine does not have: both may appear after a boot.
     let unresolved = |error: io::Error| match error.kind() {
         io::ErrorKind::InvalidInput => error,
@@ -87,7 +88,7 @@ fn bind_one(addr: SocketAddr) -> io::Result<TcpListener> {
 
 /// Says when to stop: first gracefully, then at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub enum Phase {
     /// Serve.
     Running,
     /// Take no new connections and requests, finish those under way.
@@ -97,12 +98,8 @@ pub(crate) enum Phase {
 }
 
 /// Serves connections of `listener` until the phase is [`Phase::Stopped`], or all have ended while draining.
-pub(crate) async fn serve<S>(
-    listener: TcpListener,
-    protocol: Protocol,
-    service: S,
-    entrance: Entrance,
-) where
+pub async fn serve<S>(listener: TcpListener, protocol: Protocol, service: S, entrance: Acceptor)
+where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
         + Clone
         + Send
@@ -146,7 +143,7 @@ async fn connection<S>(
     from: SocketAddr,
     protocol: Protocol,
     service: S,
-    entrance: Entrance,
+    entrance: Acceptor,
 ) where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
         + Clone
@@ -208,7 +205,7 @@ async fn connection<S>(
 
 /// The messages of a client's stream, until the process drains. A stream that the client never ends (all do that:
 /// BatchCommands, timestamps, heartbeats) would hold up the end of the process until its deadline.
-pub(crate) fn while_running<S: Stream + Send + 'static>(
+pub fn while_running<S: Stream + Send + 'static>(
     messages: S,
     phase: &watch::Receiver<Phase>,
 ) -> BoxStream<'static, S::Item> {
@@ -216,13 +213,46 @@ pub(crate) fn while_running<S: Stream + Send + 'static>(
 }
 
 /// Returns when the process drains or stops.
-pub(crate) async fn until_draining(mut phase: watch::Receiver<Phase>) {
+pub async fn until_draining(mut phase: watch::Receiver<Phase>) {
     until(&mut phase, Phase::Draining).await;
 }
 
 async fn until(phase: &mut watch::Receiver<Phase>, wanted: Phase) {
     // An error means that whoever drives the phases is gone, which is the end as well.
     let _ = phase.wait_for(|phase| *phase >= wanted).await;
+}
+
+/// Opens a socket; none for an empty address. A machine that boots may get its address a moment after its programs have
+/// started: that is waited for, though not for ever, since somebody may have mistyped it.
+pub async fn bind_when_available(addr: &str) -> Result<Option<TcpListener>, StartError> {
+    const ATTEMPTS_MAX: u32 = 60;
+    const PAUSE: Duration = Duration::from_millis(500);
+    if addr.is_empty() {
+        return Ok(None);
+    }
+    let mut attempts = 1;
+    loop {
+        match bind(addr).await {
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrNotAvailable && attempts < ATTEMPTS_MAX =>
+            {
+                if attempts == 1 {
+                    tracing::warn!(addr, %error, "waiting for an address that this machine does not have");
+                }
+                attempts += 1;
+                tokio::time::sleep(PAUSE).await;
+            }
+            bound => return bound.map(Some).map_err(|error| StartError::bind(addr, &error)),
+        }
+    }
+}
+
+/// Where a socket listens, with the port that it got.
+pub fn local_addr(listener: Option<&TcpListener>) -> Result<Option<SocketAddr>, StartError> {
+    listener
+        .map(TcpListener::local_addr)
+        .transpose()
+        .map_err(|error| StartError::bind("a new socket", &error))
 }
 
 #[cfg(test)]

@@ -7,13 +7,12 @@ use axum::{
     routing::{delete, get, post},
 };
 use futures_util::future::join_all;
+use rpc::{TIKV_VERSION, net::acceptor::Caller};
 use serde_json::{Value, json};
 
 use super::{Answer, Refused, done};
 use crate::{
-    TIKV_VERSION,
-    entrance::Caller,
-    members::begin::introduce,
+    members::join::introduce,
     service::{
         pd::{Member, PdService},
         urls,

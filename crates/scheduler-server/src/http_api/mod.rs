@@ -23,16 +23,19 @@ use axum::{
     routing::{delete, get, post},
 };
 use proto::pdpb::{self, pd_server::Pd as _};
+use rpc::{
+    TIKV_VERSION,
+    monitoring::probes::{self, Probes},
+};
 use scheduler::{Now, Scheduler};
 use serde_json::{Map, Value, json};
 use tonic::{Request, Status};
 use types::catalogue::CATALOGUE;
 
-use super::probes::{self, Probes};
-use crate::{TIKV_VERSION, recovery::majorities::Majorities, service::pd::PdService};
+use crate::{recovery::quorum_loss::QuorumRecovery, service::pd::PdService};
 
 /// The paths of a scheduler.
-pub(crate) fn router(probes: Probes, pd: PdService, majorities: Majorities) -> Router {
+pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) -> Router {
     let api = Router::new()
         .route("/version", get(async || Json(json!({ "version": format!("v{TIKV_VERSION}") }))))
         .route("/status", get(status))

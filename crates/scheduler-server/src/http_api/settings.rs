@@ -7,14 +7,12 @@ use axum::{
     Json,
     extract::{RawQuery, State},
 };
+use config::{Section, change_placement, placement_to_json};
 use scheduler::{Answer as Resting, ClusterConfig, LogPosition, Scheduler};
 use serde_json::{Map, Value, json};
 
 use super::{Answer, Refused, ask, done, object};
-use crate::{
-    config::{Section, change_placement, placement_to_json},
-    service::pd::PdService,
-};
+use crate::service::pd::PdService;
 
 const MAX_REPLICAS: &str = "max-replicas";
 

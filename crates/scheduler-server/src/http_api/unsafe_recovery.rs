@@ -1,4 +1,4 @@
-//! Stores that are lost for good with the majorities of regions: PD's paths for `recovery/majorities.rs`.
+//! Stores that are lost for good with the majorities of regions: PD's paths for `recovery/quorum_loss.rs`.
 //!
 //! PD makes no plan that could be looked at before; `tinykv recover regions` does.
 
@@ -13,9 +13,9 @@ use serde_json::{Map, Value, json};
 use types::StoreId;
 
 use super::{Answer, Refused, done, object};
-use crate::recovery::{Stage, majorities::Majorities};
+use crate::recovery::{Stage, quorum_loss::QuorumRecovery};
 
-pub(super) fn router(majorities: Majorities) -> Router {
+pub(super) fn router(majorities: QuorumRecovery) -> Router {
     Router::new()
         .route("/admin/unsafe/remove-failed-stores", post(begin))
         .route("/admin/unsafe/remove-failed-stores/show", get(show))
@@ -23,13 +23,13 @@ pub(super) fn router(majorities: Majorities) -> Router {
 }
 
 /// Gives stores up: `{"stores": [4, 5]}`. It ends when everything is back that can be, whatever `timeout` says.
-async fn begin(State(majorities): State<Majorities>, body: String) -> Answer {
+async fn begin(State(majorities): State<QuorumRecovery>, body: String) -> Answer {
     majorities.begin(&stores(&object(&body)?)?).await?;
     done("Request has been accepted.")
 }
 
 /// What was done so far.
-async fn show(State(majorities): State<Majorities>) -> Json<Value> {
+async fn show(State(majorities): State<QuorumRecovery>) -> Json<Value> {
     let stages = majorities.progress().stages;
     match stages.is_empty() {
         true => Json(json!([{ "info": "No on-going recovery." }])),

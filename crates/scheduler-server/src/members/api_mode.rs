@@ -8,12 +8,13 @@ use std::{
     sync::{MutexGuard, PoisonError},
 };
 
+use config::ApiModeSource;
 use proto::internal::MemberHello;
+use rpc::{net::listen, process::Process};
 use scheduler::Error;
 use types::ApiMode;
 
 use super::Own;
-use crate::{config::ApiModeSource, listen, server::Process};
 
 impl Own {
     /// Whether the members let a store choose the API mode. A member that was given a mode does not, nor does an older binary.
@@ -61,12 +62,13 @@ pub(crate) fn follow(own: &Own, process: &Process) -> impl Future<Output = ()> +
         while modes.changed().await.is_ok() {
             let api = *modes.borrow_and_update();
             apply(api);
-            match source {
-                ApiModeSource::Cluster => tracing::info!(%api, "the cluster has a new API mode"),
-                ApiModeSource::Setting => tracing::warn!(
+            if source == ApiModeSource::Cluster {
+                tracing::info!(%api, "the cluster has a new API mode");
+            } else {
+                tracing::warn!(
                     %api,
                     "the first store chose the API mode while this scheduler was away: change or remove its storage.api"
-                ),
+                );
             }
         }
     };

@@ -5,13 +5,14 @@
 
 use std::{path::Path, sync::Arc};
 
+use config::StartError;
+use rpc::process::blocking;
 use runtime::Fs;
 use scheduler::SchedulerHandle;
 use tls::Security;
 use types::Code;
 
-use super::begin::introduce;
-use crate::{StartError, store_node::blocking};
+use super::join::introduce;
 
 /// `HOST:PORT` and nothing else.
 const ADDRESS_FILE: &str = "ADDRESS";

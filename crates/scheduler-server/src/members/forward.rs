@@ -9,13 +9,11 @@ use axum::{Json, response::IntoResponse};
 use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
+use rpc::net::mux::pass_on;
 use tonic::{Status, body::Body};
 use types::typed::address;
 
-use crate::{
-    forward::pass_on,
-    service::pd::{ALLOW_FOLLOWER, Member, PdService},
-};
+use crate::service::pd::{ALLOW_FOLLOWER, Member, PdService};
 
 /// Names the member that a gRPC call is for.
 const FORWARDED_HOST: &str = "pd-forwarded-host";

@@ -8,18 +8,19 @@
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use client::scheduler::Scheduler;
+use config::{ApiModeSource, Config, StartError};
 use futures_util::future::join_all;
 use proto::internal::{
     IntroduceRequest, IntroduceResponse, TakeInRequest, TakeInResponse,
     members_client::MembersClient, members_server::Members,
 };
+use rpc::{convert, process::blocking};
 use runtime::Fs;
 use tls::Security;
 use tonic::{Request, Response, Status};
 use types::{ApiMode, ClusterId, Code};
 
 use super::{DIAL_TIMEOUT, locate::with_resolved};
-use crate::{Config, StartError, config::ApiModeSource, convert, store_node::blocking};
 
 /// The time between two looks at others that are not there yet.
 const PAUSE: Duration = Duration::from_millis(200);

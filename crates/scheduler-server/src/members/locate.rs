@@ -9,11 +9,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use config::Config;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use rpc::{net::listen, process::Process};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{DIAL_TIMEOUT, Own, begin::introduce};
-use crate::{Config, listen, server::Process};
+use super::{DIAL_TIMEOUT, Own, join::introduce};
 
 /// The time between two searches while the group has no leader.
 const PAUSE: Duration = Duration::from_millis(500);

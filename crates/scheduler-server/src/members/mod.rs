@@ -11,9 +11,9 @@
 //! through that was meant for somebody else, and whoever was removed is told so.
 
 pub(crate) mod api_mode;
-pub(crate) mod begin;
 pub(crate) mod copies;
 mod forward;
+pub(crate) mod join;
 pub(crate) mod locate;
 mod receive;
 mod send;
@@ -24,12 +24,12 @@ use std::{
     time::Duration,
 };
 
+use config::ApiModeSource;
 use proto::internal::MemberHello;
+use rpc::process::Process;
 use scheduler::{Carrier, SchedulerHandle};
 use tls::Security;
 use tokio::sync::mpsc;
-
-use crate::{config::ApiModeSource, server::Process};
 
 pub(crate) use forward::Forward;
 pub(crate) use receive::MembersService;

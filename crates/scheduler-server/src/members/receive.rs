@@ -6,18 +6,17 @@ use proto::internal::{
     StatePart, TakeInRequest, TakeInResponse, members_server::Members,
 };
 use raft::MessageBody;
+use rpc::{
+    convert::{self, raft_message},
+    net::listen::{self, Phase},
+};
 use scheduler::Error;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::{Bytes, Code};
 
 use super::{Own, VERSION};
-use crate::{
-    convert,
-    listen::{self, Phase},
-    service::pd::status,
-    transport::wire,
-};
+use crate::service::pd::status;
 
 /// Takes what others send. Clones are the same.
 #[derive(Clone, Debug)]
@@ -79,7 +78,7 @@ impl MembersService {
                 self.own.scheduler.hear_of_address(sender.from, &sender.address);
             }
             for message in messages {
-                let message = wire::raft_from_wire(message).map_err(invalid)?;
+                let message = raft_message::raft_from_wire(message).map_err(invalid)?;
                 self.own.scheduler.receive(message.0);
             }
         }
@@ -92,7 +91,7 @@ impl MembersService {
         let first = parts.next().await.ok_or_else(incomplete)??;
         self.greet(first.hello)?;
         let message = first.message.ok_or_else(|| Status::invalid_argument("no message"))?;
-        let (mut message, _) = wire::raft_from_wire(message).map_err(invalid)?;
+        let (mut message, _) = raft_message::raft_from_wire(message).map_err(invalid)?;
         let (mut data, mut crc32c) = (Vec::new(), 0);
         loop {
             let part = parts.next().await.ok_or_else(incomplete)??;
@@ -114,7 +113,7 @@ impl MembersService {
     }
 }
 
-fn invalid(error: wire::WireError) -> Status {
+fn invalid(error: raft_message::WireError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 

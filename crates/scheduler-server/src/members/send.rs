@@ -3,9 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use client::dial;
+use config::StopCause;
 use futures_util::{Stream, StreamExt, stream};
 use proto::internal::{MemberBatch, StatePart, members_client::MembersClient};
 use raft::{Message, MessageBody, Snapshot};
+use rpc::{convert::raft_message, net::listen, process::Process};
 use tokio::{
     sync::mpsc,
     task::{AbortHandle, JoinSet},
@@ -15,7 +17,6 @@ use tonic::{Status, transport::Channel};
 use types::{Code, KeyRange};
 
 use super::{DIAL_TIMEOUT, Own, Queue, STATE_PART_BYTES};
-use crate::{StopCause, listen, server::Process, transport::wire};
 
 /// Messages that wait for one member. More are lost: who takes so few is not there.
 const WAITING_MAX: usize = 256;
@@ -134,7 +135,7 @@ async fn speak(own: &Own, to: u64, waiting: mpsc::Receiver<Message>) -> Status {
     let mut hello = Some(own.hello(to));
     let batches = ReceiverStream::new(waiting).ready_chunks(BATCH_MAX).map(move |messages| {
         let messages = messages.into_iter();
-        let messages = messages.map(|message| wire::raft_to_wire(message, KeyRange::all()));
+        let messages = messages.map(|message| raft_message::raft_to_wire(message, KeyRange::all()));
         MemberBatch { hello: hello.take(), messages: messages.collect() }
     });
     let spoken = async { dial(own, to).await?.messages(batches).await };
@@ -179,7 +180,7 @@ fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Sen
         _ => Default::default(),
     };
     let hello = Some(own.hello(message.to));
-    let message = Some(wire::raft_to_wire(message, KeyRange::all()));
+    let message = Some(raft_message::raft_to_wire(message, KeyRange::all()));
     let first = StatePart { hello, message, ..StatePart::default() };
     let rest = stream::unfold((data, 0, false), |(mut rest, crc32c, is_over)| async move {
         if is_over {

@@ -5,16 +5,14 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use futures_util::FutureExt;
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
+use rpc::monitoring::metrics::gauges;
 use scheduler::{
     Answer, LogPosition, Now, RegionInfo, Scheduler, SchedulerHandle, StoreFilter, StoreInfo,
     StoreState,
 };
 use types::{KeyRange, Peer, PeerRole, StoreId, limits::REGION_WEIGHT_MIN};
 
-use crate::{
-    metrics::gauges,
-    store_watch::{Presence, presence},
-};
+use super::store_states::{Presence, presence};
 
 /// How many regions are looked at together.
 const PART: usize = 1024;

@@ -4,13 +4,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use rpc::{net::listen, process::Process};
 use scheduler::{
     Answer, Error, LogPosition, ScheduleConfig, SchedulerHandle, StoreFilter, StoreInfo, StoreState,
 };
 use tokio::time::MissedTickBehavior;
 use types::StoreId;
-
-use crate::{listen, server::Process};
 
 /// How often stores are looked at.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use client::{dial, scheduler::refusal};
+use config::StartError;
 use proto::internal::{TakeInventoryRequest, store_recovery_client::StoreRecoveryClient};
+use rpc::convert::{inventory, store_from_proto};
 use scheduler::recovery::Survivor;
 use tls::Security;
 use tonic::Status;
 use types::{ClusterId, Code};
-
-use super::wire;
-use crate::{StartError, service::pd::store_from_proto};
 
 /// How long a machine may take to answer at all: one that is lost may not even refuse.
 const CONNECT: Duration = Duration::from_secs(3);
@@ -43,13 +42,13 @@ async fn ask(
     let failed = |status: Status| failed(address, &status);
     let mut parts = store.take_inventory(request).await.map_err(failed)?.into_inner();
     let head = parts.message().await.map_err(failed)?.and_then(|part| part.head);
-    let found = head.and_then(|head| Some((wire::from_head(&head)?, head.store?)));
+    let found = head.and_then(|head| Some((inventory::from_head(&head)?, head.store?)));
     let Some((mut inventory, store)) = found else {
         let message = format!("{address}: a store of a version that is not known here");
         return Err(StartError::new(Code::Unsupported, message));
     };
     while let Some(part) = parts.message().await.map_err(failed)? {
-        inventory.replicas.extend(part.replicas.into_iter().map(wire::replica));
+        inventory.replicas.extend(part.replicas.into_iter().map(inventory::replica));
     }
     Ok(Survivor { store: store_from_proto(store), inventory })
 }

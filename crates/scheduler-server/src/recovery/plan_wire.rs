@@ -1,11 +1,11 @@
 //! Plans and progress of recoveries on the wire.
 
 use proto::internal;
+use rpc::convert;
 use scheduler::recovery::{Alone, Empty, RegionsPlan, Waiting};
 use types::{KeyRange, LogPoint, RegionId, StoreId};
 
-use super::majorities::{Outlook, Progress, Stage};
-use crate::convert;
+use super::quorum_loss::{Outlook, Progress, Stage};
 
 pub(crate) fn outlook_to_proto(outlook: Outlook) -> internal::RecoveryPlan {
     let Outlook { plan: RegionsPlan { alone, empty, waiting, healthy }, silent, alive } = outlook;

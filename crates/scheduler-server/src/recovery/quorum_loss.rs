@@ -13,7 +13,9 @@ use std::{
     time::Duration,
 };
 
+use config::StartError;
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
+use rpc::{net::listen, process::Process};
 use runtime::Clock;
 use scheduler::{
     Answer, Error, LogPosition, SchedulerHandle, StoreFilter,
@@ -23,8 +25,7 @@ use tls::Security;
 use tokio::sync::Notify;
 use types::{Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
-use super::{ask_store, order};
-use crate::{StartError, listen, server::Process};
+use super::{ask_store, store_commands};
 
 /// How long a store may take to say what it has.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,7 +80,7 @@ pub struct Outlook {
 
 /// Brings regions back. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Majorities {
+pub(crate) struct QuorumRecovery {
     scheduler: SchedulerHandle,
     clock: Arc<dyn Clock>,
     /// How stores are dialled.
@@ -97,10 +98,10 @@ struct Inside {
     done: AtomicU64,
 }
 
-impl Majorities {
-    pub(crate) fn new(scheduler: SchedulerHandle, process: &Process) -> Majorities {
+impl QuorumRecovery {
+    pub(crate) fn new(scheduler: SchedulerHandle, process: &Process) -> QuorumRecovery {
         let (clock, security) = (process.clock.clone(), process.access.security.clone());
-        Majorities { scheduler, clock, security, inside: Arc::default() }
+        QuorumRecovery { scheduler, clock, security, inside: Arc::default() }
     }
 
     /// What would be done if the stores of `without` were given up. Changes nothing.
@@ -116,7 +117,7 @@ impl Majorities {
     /// Gives stores up for good, and has the regions brought back that have lost their majority with them.
     ///
     /// # Errors
-    /// As [`plan`](Majorities::plan); nothing has changed then.
+    /// As [`plan`](QuorumRecovery::plan); nothing has changed then.
     pub(crate) async fn begin(&self, without: &[StoreId]) -> Result<(), Error> {
         let look = self.plan(without).await?;
         if let Some(&id) = look.alive.first() {
@@ -282,7 +283,7 @@ impl Majorities {
     fn go_on_alone(self, alone: Alone) -> BoxFuture<'static, Result<Told, Error>> {
         async move {
             let Alone { store, epoch, region, .. } = alone;
-            self.order(store, epoch, &region, order::Order::GoOnAlone).await
+            self.order(store, epoch, &region, store_commands::Order::GoOnAlone).await
         }
         .boxed()
     }
@@ -297,7 +298,8 @@ impl Majorities {
             epoch: RegionEpoch { conf_ver: 1, version: *version },
             peers: vec![peer],
         };
-        let told = self.order(*store, region.epoch, &region, order::Order::BeginEmpty).await?;
+        let told =
+            self.order(*store, region.epoch, &region, store_commands::Order::BeginEmpty).await?;
         note(stage, *store, told, format!("region {} begins without data", region.id));
         Ok(())
     }
@@ -308,12 +310,13 @@ impl Majorities {
         store: StoreId,
         epoch: RegionEpoch,
         region: &Region,
-        what: order::Order,
+        what: store_commands::Order,
     ) -> Result<Told, Error> {
         let info = self.scheduler.run(move |scheduler, _| scheduler.get_store(store)).await?;
         let cluster = self.scheduler.cluster_id();
         let address = &info.store.address;
-        let told = order::tell(address, cluster, epoch, region, what, TIMEOUT, &self.security);
+        let told =
+            store_commands::tell(address, cluster, epoch, region, what, TIMEOUT, &self.security);
         Ok(told.await)
     }
 

@@ -8,8 +8,8 @@ use tls::Security;
 use types::StoreId;
 
 use super::{
-    majorities::{Outlook, Progress},
     plan_wire,
+    quorum_loss::{Outlook, Progress},
 };
 
 /// A plan waits for stores that may not be there any more.

@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
+use config::StartError;
 use runtime::{
     Clock, Fs,
     real::{RealClock, RealFs},
@@ -9,8 +10,7 @@ use runtime::{
 use scheduler::{ClusterConfig, Now, recovery::Rebuilt};
 use types::{ClusterId, Code, StoreId};
 
-use super::folder;
-use crate::StartError;
+use super::store_dirs;
 
 /// Puts a scheduler that knows what `rebuilt` says into the data directory `data`, as a whole or not at all. Its regions are to
 /// have `replicas` replicas. Blocks.
@@ -34,7 +34,7 @@ pub(crate) fn find_orphan(
     if scheduler::exists(fs, &data.join("scheduler"))? {
         return Ok(None);
     }
-    let stores = folder::stores(fs, data)?;
+    let stores = store_dirs::stores(fs, data)?;
     Ok(stores.first().map(|(_, store, cluster)| (*store, *cluster)))
 }
 

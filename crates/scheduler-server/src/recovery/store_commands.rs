@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use client::dial;
+use config::StartError;
 use proto::internal::{RegionOrder, store_recovery_client::StoreRecoveryClient};
+use rpc::convert;
 use tls::Security;
 use types::{ClusterId, Code, Region, RegionEpoch};
 
-use super::ask::failed;
-use crate::{StartError, convert};
+use super::inventory::failed;
 
 /// What is wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! `keyspacepb.Keyspace`: names of keyspaces in API V2. They are made over HTTP (`http/pd_api/keyspaces.rs`).
+//! `keyspacepb.Keyspace`: names of keyspaces in API V2. They are made over HTTP (`http_api/keyspaces.rs`).
 
 use std::sync::Arc;
 

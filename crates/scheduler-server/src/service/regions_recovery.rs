@@ -8,11 +8,11 @@ use tonic::{Request, Response, Status};
 use types::StoreId;
 
 use super::pd::status;
-use crate::recovery::{majorities::Majorities, plan_wire};
+use crate::recovery::{plan_wire, quorum_loss::QuorumRecovery};
 
 /// The service of a scheduler.
 #[derive(Clone, Debug)]
-pub(crate) struct RegionsRecoveryService(pub(crate) Majorities);
+pub(crate) struct RegionsRecoveryService(pub(crate) QuorumRecovery);
 
 impl RegionsRecovery for RegionsRecoveryService {
     async fn plan(&self, request: Request<StoresLost>) -> Result<Response<RecoveryPlan>, Status> {

@@ -4,9 +4,8 @@
 use axum::Extension;
 use http::Extensions;
 use proto::{etcdserverpb::MemberListResponse, pdpb::GetMembersResponse};
+use rpc::net::acceptor::Caller;
 use serde_json::Value;
-
-use crate::entrance::Caller;
 
 /// The answer to a question that came with `extensions`.
 pub(crate) fn of_members(extensions: &Extensions, answer: &mut GetMembersResponse) {

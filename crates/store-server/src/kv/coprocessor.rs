@@ -12,16 +12,12 @@ use proto::{
     coprocessor::{Request, Response},
     tipb,
 };
+use rpc::convert::with_remedy;
 use storage::{Error, Wanted};
 use txn::{Cursor, CursorOptions, KeyError, Read};
 use types::{Bytes, Code, KeyRange, Region, key};
 
-use super::kv::KvService;
-use crate::{
-    convert_txn::lock_to_proto,
-    errors::{self, Answer},
-    reads::Allowed,
-};
+use super::{KvService, errors::Answer, reads::Allowed, txn::convert_txn::lock_to_proto};
 
 /// `Request.tp` of a plan, and of a request for statistics.
 const SELECT: i64 = 103;
@@ -43,7 +39,7 @@ impl KvService {
             ANALYZE => coprocessor::analyze,
             other => {
                 let what = format!("a coprocessor request of type {other} is not served");
-                return failed(errors::with_remedy(&what, Code::Unsupported));
+                return failed(with_remedy(&what, Code::Unsupported));
             }
         };
         let ranges = request.ranges.into_iter();
@@ -147,7 +143,7 @@ fn refused(error: coprocessor::Error) -> Response {
         | coprocessor::Error::Invalid(_)
         | coprocessor::Error::GivenUp(_) => Code::InvalidRequest,
     };
-    failed(errors::with_remedy(&error.to_string(), code))
+    failed(with_remedy(&error.to_string(), code))
 }
 
 /// The rows of a region at a moment.

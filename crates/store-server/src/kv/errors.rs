@@ -7,22 +7,14 @@
 //! transactional command is `StaleCommand`, after which clients send it again and learn the outcome.
 
 use proto::{coprocessor, errorpb, kvrpcpb};
+use rpc::convert::{self, with_remedy};
 use storage::Error;
 use tonic::Status;
 use types::{Code, RegionError, limits};
 
-use crate::convert;
-
 /// An error as text for people: what failed, its code, and what to do.
 pub(crate) fn text(error: &Error) -> String {
     with_remedy(&error.to_string(), error.code())
-}
-
-/// `message` with its code and remedy, and with what TiKV calls the error: programs look for that.
-pub(crate) fn with_remedy(message: &str, code: Code) -> String {
-    let entry = code.entry();
-    let text = format!("{message} [{code}]; try: {}", entry.remedy);
-    if entry.alias.is_empty() { text } else { format!("{text} ({})", entry.alias) }
 }
 
 /// A region error for the wire.
@@ -236,7 +228,7 @@ pub(crate) trait KeyAnswer: Answer {
     /// An answer that only says so.
     fn refused_by(error: txn::KeyError) -> Self {
         let mut answer = Self::default();
-        answer.set_key_error(crate::convert_txn::key_error(error));
+        answer.set_key_error(crate::kv::txn::convert_txn::key_error(error));
         answer
     }
 }

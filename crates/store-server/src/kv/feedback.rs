@@ -16,7 +16,7 @@ use storage::{Statistics, Storage};
 use types::Histogram;
 
 /// How often clients are told without asking, and how much time there is between two looks at the disk.
-pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first bucket of microseconds that is slow: from half a second on.
 const SLOW: usize = 20;
@@ -53,7 +53,7 @@ impl Feedback {
     }
 
     /// How `storage` is.
-    pub(super) fn of(&self, storage: &Storage, now: Duration) -> HealthFeedback {
+    pub(crate) fn of(&self, storage: &Storage, now: Duration) -> HealthFeedback {
         let score = {
             let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
             if disk.at + INTERVAL <= now {

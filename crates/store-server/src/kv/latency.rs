@@ -11,10 +11,9 @@ use std::{
 };
 
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
+use rpc::monitoring::metrics::{self, Scale};
 use runtime::Clock;
 use types::Histogram;
-
-use crate::metrics::{self, Scale};
 
 /// A method of the store, whichever way it was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,15 +106,15 @@ struct Counts {
 
 /// The times of all methods. Clones share them.
 #[derive(Clone)]
-pub(crate) struct RpcTimes {
+pub(crate) struct RpcLatency {
     clock: Arc<dyn Clock>,
     /// One for each method.
     methods: Arc<[Counts]>,
 }
 
-impl RpcTimes {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> RpcTimes {
-        RpcTimes { clock, methods: Method::ALL.iter().map(|_| Counts::default()).collect() }
+impl RpcLatency {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> RpcLatency {
+        RpcLatency { clock, methods: Method::ALL.iter().map(|_| Counts::default()).collect() }
     }
 
     /// Runs a request of `method` and counts how long it took. The caller pins it: one that is handed over lies twice in its
@@ -127,7 +126,7 @@ impl RpcTimes {
         answer
     }
 
-    /// When a request begins, for [`record`](RpcTimes::record).
+    /// When a request begins, for [`record`](RpcLatency::record).
     pub(crate) fn now(&self) -> Duration {
         self.clock.monotonic()
     }
@@ -151,7 +150,7 @@ impl RpcTimes {
     }
 }
 
-impl Collector for RpcTimes {
+impl Collector for RpcLatency {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let seen: Vec<_> = Method::ALL
             .into_iter()
@@ -184,9 +183,9 @@ fn snake_case(name: &str) -> String {
     letters.skip(1).collect()
 }
 
-impl fmt::Debug for RpcTimes {
+impl fmt::Debug for RpcLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RpcTimes")
+        f.write_str("RpcLatency")
     }
 }
 
@@ -195,12 +194,12 @@ mod tests {
     use runtime::sim::SimClock;
 
     use super::*;
-    use crate::metrics::Metrics;
+    use rpc::monitoring::metrics::Metrics;
 
     #[test]
     fn requests_are_counted_by_method_and_time() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let times = RpcTimes::new(clock.clone());
+        let times = RpcLatency::new(clock.clone());
         let began = times.now();
         clock.advance(Duration::from_micros(3));
         times.record(Method::RawGet, began, 16);

@@ -3,6 +3,14 @@
 //! Nothing here knows tonic. Unary calls, BatchCommands and the course's family are thin callers of these functions.
 //! Errors are part of the answers. On the paths of put and get.
 
+mod coprocessor;
+pub(crate) mod errors;
+pub(crate) mod feedback;
+pub(crate) mod latency;
+mod ranges;
+pub(crate) mod reads;
+pub(crate) mod txn;
+
 use std::{
     ops::Deref,
     pin::{Pin, pin},
@@ -10,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use ::txn::{Lock, LocksPage};
 use engine::Snapshot;
 use proto::kvrpcpb::{
     self, ChecksumAlgorithm, HealthFeedback, RawBatchDeleteRequest, RawBatchDeleteResponse,
@@ -20,33 +29,36 @@ use proto::kvrpcpb::{
     RawGetKeyTtlResponse, RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse,
     RawScanRequest, RawScanResponse, UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse,
 };
+use rpc::{
+    admission::memory_quota::Held,
+    auth::{Limits, Redact},
+    convert::{context, key_range, pair_to_proto},
+};
 use storage::{Error, KvPair, RawBatchScan, RawScan, Storage, View};
-use txn::{Lock, LocksPage};
 use types::{Bytes, Code, KeyRange, Region, RegionError, RequestContext};
 
-use super::{feedback::Feedback, rpc_times::RpcTimes, txn_guard::GuardState, txn_peers::Channels};
 use crate::{
-    convert::{context, key_range, pair_to_proto},
-    deadlocks::DeadlockDetector,
-    errors::{self, Answer},
-    memory_quota::Held,
-    placement::Placement,
-    reads::{Allowed, Reads, turn_for},
-    rights::{Limits, Redact},
-    unreported::Unreported,
-    version_gc::learn_key_mode,
+    kv::{
+        errors::Answer,
+        feedback::Feedback,
+        latency::RpcLatency,
+        reads::{Allowed, Reads, turn_for},
+        txn::{guard::GuardState, peers::Channels},
+    },
+    scheduler_client::{SchedulerClient, unreported::Unreported},
+    workers::{deadlock_detector::DeadlockDetector, mvcc_gc::learn_key_mode},
 };
 
 /// What a look at a key costs, in steps of cursors.
-pub(super) const STEPS_OF_GET: usize = 4;
+pub(crate) const STEPS_OF_GET: usize = 4;
 
 /// The key-value service of one store.
 #[derive(Clone, Debug)]
 pub(crate) struct KvService {
     storage: Storage,
-    placement: Placement,
+    placement: SchedulerClient,
     unreported: Unreported,
-    times: RpcTimes,
+    times: RpcLatency,
     reads: Reads,
     feedback: Feedback,
     detector: Option<DeadlockDetector>,
@@ -57,7 +69,7 @@ pub(crate) struct KvService {
 }
 
 /// A [`KvService`] for one unary call. Only a caller with limits needs a copy.
-pub(super) struct CallerService<'a> {
+pub(crate) struct CallerService<'a> {
     shared: &'a KvService,
     limited: Option<Box<KvService>>,
 }
@@ -76,9 +88,9 @@ impl KvService {
     /// how the store is.
     pub(crate) fn new(
         storage: Storage,
-        placement: Placement,
+        placement: SchedulerClient,
         unreported: Unreported,
-        times: RpcTimes,
+        times: RpcLatency,
         reads: Reads,
         feedback: Feedback,
     ) -> KvService {
@@ -102,67 +114,67 @@ impl KvService {
     }
 
     /// The service for a caller with `limits`. The gRPC layer checks the keys that a request names before it calls the service.
-    pub(super) fn within(&self, limits: Limits) -> KvService {
+    pub(crate) fn within(&self, limits: Limits) -> KvService {
         KvService { limits: Some(limits), ..self.clone() }
     }
 
     /// The service for the caller that sent `request`.
-    pub(super) fn for_caller<Q>(&self, request: &tonic::Request<Q>) -> CallerService<'_> {
+    pub(crate) fn for_caller<Q>(&self, request: &tonic::Request<Q>) -> CallerService<'_> {
         let limited = Limits::of_request(request).map(|limits| Box::new(self.within(limits)));
         CallerService { shared: self, limited }
     }
 
-    pub(super) fn limits(&self) -> Option<&Limits> {
+    pub(crate) fn limits(&self) -> Option<&Limits> {
         self.limits.as_ref()
     }
 
     /// Removes the keys outside the caller's prefix from `response`.
-    pub(super) fn redacted<A: Redact>(&self, mut response: A) -> A {
+    pub(crate) fn redacted<A: Redact>(&self, mut response: A) -> A {
         if let Some(limits) = &self.limits {
             limits.redact(&mut response);
         }
         response
     }
 
-    pub(super) fn channels(&self) -> &Channels {
+    pub(crate) fn channels(&self) -> &Channels {
         &self.channels
     }
 
-    pub(super) fn guard(&self) -> &GuardState {
+    pub(crate) fn guard(&self) -> &GuardState {
         &self.guard
     }
 
     /// Whether the caller may touch a key that he has not named.
-    pub(super) fn may_touch(&self, key: &[u8]) -> bool {
+    pub(crate) fn may_touch(&self, key: &[u8]) -> bool {
         self.limits().and_then(Limits::space).is_none_or(|space| space.has(key))
     }
 
-    pub(super) fn detector(&self) -> Option<&DeadlockDetector> {
+    pub(crate) fn detector(&self) -> Option<&DeadlockDetector> {
         self.detector.as_ref()
     }
 
-    pub(super) fn placement(&self) -> &Placement {
+    pub(crate) fn placement(&self) -> &SchedulerClient {
         &self.placement
     }
 
-    pub(super) fn unreported(&self) -> &Unreported {
+    pub(crate) fn unreported(&self) -> &Unreported {
         &self.unreported
     }
 
-    pub(super) fn storage(&self) -> &Storage {
+    pub(crate) fn storage(&self) -> &Storage {
         &self.storage
     }
 
-    pub(crate) fn times(&self) -> &RpcTimes {
+    pub(crate) fn times(&self) -> &RpcLatency {
         &self.times
     }
 
-    pub(super) fn reads(&self) -> &Reads {
+    pub(crate) fn reads(&self) -> &Reads {
         &self.reads
     }
 
     /// How the store is.
-    pub(super) fn health(&self) -> HealthFeedback {
+    pub(crate) fn health(&self) -> HealthFeedback {
         self.feedback.of(&self.storage, self.times.now())
     }
 
@@ -390,7 +402,7 @@ impl KvService {
     ) -> RawCoprocessorResponse {
         let message = format!("no coprocessor plug-in \"{}\" is loaded", request.copr_name);
         RawCoprocessorResponse {
-            error: errors::with_remedy(&message, Code::Unsupported),
+            error: rpc::convert::with_remedy(&message, Code::Unsupported),
             ..RawCoprocessorResponse::default()
         }
     }
@@ -415,8 +427,8 @@ impl KvService {
     }
 
     /// The result of `request`, held back as long as it tells of a split that the scheduler does not know. The caller pins it,
-    /// as for [`RpcTimes::timed`].
-    pub(super) async fn known<T>(
+    /// as for [`RpcLatency::timed`].
+    pub(crate) async fn known<T>(
         &self,
         request: Pin<&mut impl Future<Output = Result<T, Error>>>,
     ) -> Result<T, Error> {
@@ -428,7 +440,7 @@ impl KvService {
     }
 
     /// How long a request may take.
-    pub(super) fn time_of(&self, context: Option<&kvrpcpb::Context>) -> Duration {
+    pub(crate) fn time_of(&self, context: Option<&kvrpcpb::Context>) -> Duration {
         match context.map_or(0, |context| context.max_execution_duration_ms) {
             0 => self.reads.time_max(),
             millis => self.reads.time_max().min(Duration::from_millis(millis)),
@@ -436,7 +448,7 @@ impl KvService {
     }
 
     /// A value that was read, with its memory. `None`: there is none for it now.
-    pub(super) fn hold(&self, value: Bytes) -> Option<Bytes> {
+    pub(crate) fn hold(&self, value: Bytes) -> Option<Bytes> {
         self.reads.memory().hold(value)
     }
 
@@ -457,7 +469,7 @@ impl KvService {
 
     /// The same for a read that may be long, and takes `steps` of cursors at least: in the read pool, if it is. With
     /// the memory of what was read.
-    pub(super) async fn read<T: Send + 'static>(
+    pub(crate) async fn read<T: Send + 'static>(
         &self,
         context: &RequestContext,
         time_max: Duration,
@@ -486,11 +498,11 @@ impl KvService {
 
     /// Looks at the transactional records of a region that is led here, which takes `steps` of cursors at least: in the read
     /// pool if there is much to pass.
-    pub(super) async fn look_at_records<T: Send + 'static>(
+    pub(crate) async fn look_at_records<T: Send + 'static>(
         &self,
         context: &RequestContext,
         steps: usize,
-        look: impl Fn(&dyn Snapshot, &Region) -> Result<T, txn::Error> + Send + Sync + 'static,
+        look: impl Fn(&dyn Snapshot, &Region) -> Result<T, ::txn::Error> + Send + Sync + 'static,
     ) -> Result<T, Error> {
         let (storage, of_leader) = (self.storage.clone(), context.for_leader());
         let read = move |view: &View| storage.txn_look_at(view, &of_leader, &look);
@@ -501,7 +513,7 @@ impl KvService {
 
     /// Locks of the user's keys in `range`, as far as they lie in the region, that `is_meant` wants; at most `limit`, and where
     /// to go on.
-    pub(super) async fn locks(
+    pub(crate) async fn locks(
         &self,
         context: &RequestContext,
         range: KeyRange,
@@ -510,7 +522,7 @@ impl KvService {
     ) -> Result<LocksPage, Error> {
         let look = move |snapshot: &dyn Snapshot, region: &Region| {
             let range = range.intersect(&storage::user_range(region));
-            txn::find_locks(snapshot, &range, &is_meant, limit)
+            ::txn::find_locks(snapshot, &range, &is_meant, limit)
         };
         self.look_at_records(context, 0, look).await
     }
@@ -524,7 +536,7 @@ fn pairs_to_proto((pairs, held): (Vec<KvPair>, Held)) -> Vec<kvrpcpb::KvPair> {
 }
 
 /// Has the memory of an answer held until its pairs are written out.
-pub(super) fn held_by(pairs: &mut [kvrpcpb::KvPair], held: Held) {
+pub(crate) fn held_by(pairs: &mut [kvrpcpb::KvPair], held: Held) {
     if let Some(last) = pairs.last_mut() {
         last.key = held.keep_with(std::mem::take(&mut last.key));
     }

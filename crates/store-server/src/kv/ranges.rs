@@ -7,6 +7,7 @@ use proto::kvrpcpb::{
     DeleteRangeRequest, DeleteRangeResponse, RawDeleteRangeRequest, SplitRegionRequest,
     SplitRegionResponse,
 };
+use rpc::convert::{self, context};
 use storage::Error;
 use txn::{commands::DeleteKeys, mvcc};
 use types::{
@@ -14,13 +15,8 @@ use types::{
     limits::{KEY_BYTES_MAX, RETRY_STOPPED_AFTER, SPLIT_REGIONS_MAX},
 };
 
-use super::kv::KvService;
-use crate::{
-    convert,
-    convert::context,
-    errors::Answer,
-    placement::{PlacementError, orders::split_children},
-};
+use super::{KvService, errors::Answer};
+use crate::scheduler_client::{SchedulerError, operators::split_children};
 
 /// Keys that one step of a deletion removes, and about how many changes it proposes at once.
 const DELETED_AT_ONCE: usize = 256;
@@ -30,7 +26,7 @@ const STEPS_OF_KEYS: usize = 3 * DELETED_AT_ONCE;
 
 impl KvService {
     /// Removes the raw keys of a range that lies in the region, a piece at a time.
-    pub(super) async fn delete_raw_range(
+    pub(crate) async fn delete_raw_range(
         &self,
         request: RawDeleteRangeRequest,
     ) -> Result<(), Error> {
@@ -163,7 +159,7 @@ impl KvService {
     }
 }
 
-fn postponed(error: PlacementError) -> RegionError {
+fn postponed(error: SchedulerError) -> RegionError {
     let reason = format!("the region can't be split now: {error}");
     RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }
 }

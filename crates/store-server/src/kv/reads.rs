@@ -15,6 +15,7 @@ use std::{
 };
 
 use engine::Meter;
+use rpc::admission::memory_quota::{self, Growth, Held, MemoryQuota};
 use runtime::{
     Clock, Pool,
     pool::{Outcome, Statistics, Turn},
@@ -22,8 +23,6 @@ use runtime::{
 use storage::Error;
 use tokio::sync::oneshot;
 use types::{RegionError, limits};
-
-use crate::memory_quota::{self, Growth, Held, MemoryQuota};
 
 /// Steps of cursors between two questions whether to go on: about a quarter of a millisecond.
 const STEPS_AT_ONCE: u64 = 1024;

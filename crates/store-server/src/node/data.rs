@@ -2,25 +2,23 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use config::{ApiModeSource, Config, EngineKind, StartError, SyncMode, bytes};
 use engine::{
     Engine, Kind,
     data_dir::{self, DataDir, Expected, Identity, LockedDir, Owner, Role},
 };
 use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::snapshot::Snapshots;
+use rpc::process::{Process, blocking};
 use runtime::{Fs, sim::SimFs};
 use storage::{StoreIdent, identity};
 use types::{Code, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
-use crate::{
-    Config, StartError,
-    config::{ApiModeSource, ByteSize, EngineKind, SyncMode},
+use super::{
     disk,
-    placement::{ClusterState, Placement},
-    server::Process,
-    store_node::blocking,
-    syncs::{SyncedFs, Syncs},
+    fsync::{SyncedFs, Syncs},
 };
+use crate::scheduler_client::{ClusterState, SchedulerClient};
 
 /// Everything that a store keeps.
 #[derive(Debug)]
@@ -43,7 +41,7 @@ impl StoreData {
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
-        placement: &Placement,
+        placement: &SchedulerClient,
         cluster: &ClusterState,
     ) -> Result<StoreData, StartError> {
         let path = store_dir(config, nth);
@@ -96,7 +94,7 @@ pub(crate) async fn agree_on_api_mode(
     config: &Config,
     nth: usize,
     process: &Process,
-    placement: &Placement,
+    placement: &SchedulerClient,
 ) -> Result<ClusterState, StartError> {
     let mut cluster = placement.cluster_state().await?;
     if !config.keeps_nothing() {
@@ -124,11 +122,6 @@ pub(crate) async fn agree_on_api_mode(
         return Err(StartError::new(Code::DataDirMismatch, message).with_remedy(remedy));
     }
     Ok(cluster)
-}
-
-/// A size as a length in memory.
-pub(crate) fn bytes(size: ByteSize) -> usize {
-    usize::try_from(size.0).unwrap_or(usize::MAX)
 }
 
 fn io(path: &std::path::Path, error: std::io::Error) -> raftstore::Error {
@@ -160,7 +153,7 @@ fn memtable_bytes(in_memory: u64, capacity: u64) -> u64 {
 async fn open_engine(
     config: &Arc<Config>,
     process: &Process,
-    placement: &Placement,
+    placement: &SchedulerClient,
     cluster: &ClusterState,
     path: PathBuf,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<DataDir>), StartError> {
@@ -241,7 +234,7 @@ async fn open_engine(
 /// with none, and are given replicas by the scheduler.
 async fn new_identity(
     engine: &dyn Engine,
-    placement: &Placement,
+    placement: &SchedulerClient,
     cluster: &ClusterState,
 ) -> Result<StoreIdent, StartError> {
     let is_first = !placement.is_bootstrapped().await?;

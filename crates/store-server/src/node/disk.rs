@@ -11,8 +11,9 @@ use std::{
 
 use engine::Engine;
 use raftstore::{shell::LookAtDisk, store::DiskRoom};
-pub(crate) use runtime::real::disk_space as space;
 use types::limits;
+
+pub(crate) use runtime::real::disk_space as space;
 
 /// With more free than this no engine is asked what it needs: it is less.
 const HEADROOM_MAX: u64 = 4 << 30;

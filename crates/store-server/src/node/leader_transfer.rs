@@ -15,7 +15,7 @@ use storage::RaftHandle;
 use tokio::sync::watch;
 use types::StoreId;
 
-use crate::placement::heartbeats::Heartbeats;
+use crate::scheduler_client::heartbeats::Heartbeats;
 
 /// What became of the regions that a store has led.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) struct Outcome {
 
 /// The way out of a store.
 #[derive(Debug)]
-pub(crate) struct HandOver {
+pub(crate) struct LeaderTransfer {
     /// Tell the scheduler that the store wants to be left alone, once this is set.
     pub(crate) heartbeats: Heartbeats,
     pub(crate) is_leaving: Arc<AtomicBool>,
@@ -38,7 +38,7 @@ pub(crate) struct HandOver {
     pub(crate) within: Duration,
 }
 
-impl HandOver {
+impl LeaderTransfer {
     /// Hands over what is led here, while the store serves on; `stopping` are the stores that stop, this one among them.
     /// Without another store there is nothing to do.
     pub(crate) async fn run(&self, raft: &RaftHandle, stopping: Vec<StoreId>) {

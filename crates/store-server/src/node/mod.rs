@@ -1,7 +1,14 @@
 //! Assembles a store: data, place in the cluster, replication, services, reports.
 
+mod data;
+pub(crate) mod disk;
+mod fsync;
+mod leader_transfer;
+mod leadership;
+mod metrics;
+pub(crate) mod offline;
+
 use std::{
-    io,
     net::SocketAddr,
     path::PathBuf,
     sync::{
@@ -11,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use config::{Config, Machine, StartError, StopCause, as_configured, bytes, reachable_address};
 use engine::{Engine, data_dir::DataDir};
 use proto::{
     Leaving,
@@ -26,10 +34,19 @@ use proto::{
 use raftstore::{
     Lease, RegionReport, StoreConfig, shell::Events, split_check::SplitLimits, store::DiskRoom,
 };
+use rpc::{
+    admission::memory_quota::entering,
+    monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
+    net::{
+        listen::{self, Protocol, bind_when_available, local_addr},
+        mux::HttpMux,
+    },
+    process::{Process, blocking},
+    timer,
+};
 use runtime::{Pool, Rng};
 use storage::{RaftHandle, Replication, Storage, StorageOptions};
 use tokio::{
-    net::TcpListener,
     runtime::Handle,
     sync::{Notify, Semaphore, watch},
     task::JoinSet,
@@ -37,40 +54,35 @@ use tokio::{
 use types::{Bytes, ClusterLevel, Code, KeyRange, Region, RegionId, Seen, StoreId, limits};
 
 use crate::{
-    Config, StartError, StopCause,
-    config::{Machine, as_configured, reachable_address},
-    deadlocks::DeadlockDetector,
-    disk,
-    forward::Forwarding,
-    hand_over::{HandOver, Outcome},
-    http::{self, probes::Probes},
-    leadership::Leadership,
-    listen::{self, Protocol},
-    memory_quota::entering,
-    metrics::{Metrics, ReadMetrics, StoreMetrics, TransportMetrics},
-    mux::{HttpMux, StoreDoor, StoreMux},
-    placement::{
-        Placement, StoreMeta, StoreReport,
-        heartbeats::{Heartbeats, Reporting},
-        orders::Orders,
-        place::Place,
-        store_to_proto,
+    kv::{KvService, feedback::Feedback, latency::RpcLatency, reads::Reads, txn::OnMissing},
+    node::{
+        data::{StoreData, agree_on_api_mode},
+        leader_transfer::{LeaderTransfer, Outcome},
+        leadership::Leadership,
+        metrics::{ReadMetrics, StoreHealth, StoreMetrics, TransportMetrics},
     },
-    reads::Reads,
-    resolver::Resolver,
-    server::Process,
+    scheduler_client::{
+        SchedulerClient, StoreMeta, StoreReport,
+        heartbeats::{Heartbeats, Reporting},
+        operators::OperatorRunner,
+        registration::Registrar,
+        store_to_proto,
+        unreported::Unreported,
+    },
     service::{
-        deadlock::DeadlockService, feedback::Feedback, health::HealthService, kv::KvService,
-        presence::PresenceService, raw_export::RawExportService, recovery::RecoveryService,
-        rpc_times::RpcTimes, tikv::TikvService, tinykv::TinyKvService, txn::OnMissing,
+        deadlock::DeadlockService,
+        forward::Forwarding,
+        mux::{StoreGate, StoreMux},
+        presence::PresenceService,
+        raw_export::RawExportService,
+        recovery::RecoveryService,
+        status,
+        tikv::TikvService,
+        tinykv::TinyKvService,
         txn_export::TxnExportService,
     },
-    store_data::{StoreData, agree_on_api_mode, bytes},
-    store_metrics::StoreHealth,
-    timer,
     transport::{self, StoreTransport},
-    unreported::Unreported,
-    version_gc,
+    workers::{deadlock_detector::DeadlockDetector, mvcc_gc, resolved_ts::Resolver},
 };
 
 /// Keys that one step of the search for expired keys looks at, between which it makes room for others.
@@ -83,14 +95,14 @@ const LED_REGIONS: usize = 16;
 
 /// A running store.
 #[derive(Debug)]
-pub(crate) struct StoreNode {
+pub struct StoreNode {
     addr: Option<SocketAddr>,
     address: String,
     status_addr: Option<SocketAddr>,
     storage: Storage,
     reads: Reads,
     transport: Arc<StoreTransport>,
-    hand_over: HandOver,
+    hand_over: LeaderTransfer,
     /// Locked as long as this lives. `None`: nothing is kept.
     _data_dir: Option<DataDir>,
 }
@@ -98,15 +110,15 @@ pub(crate) struct StoreNode {
 impl StoreNode {
     /// Starts a store, the one of this process that is counted `nth` from 0; what it runs goes into `tasks`. Empty addresses
     /// open no sockets.
-    pub(crate) async fn start(
+    pub async fn start(
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
-        placement: Placement,
+        placement: SchedulerClient,
         tasks: &mut JoinSet<()>,
     ) -> Result<StoreNode, StartError> {
-        let listener = bind(&config.server.addr).await?;
-        let status_listener = bind(&config.server.status_addr).await?;
+        let listener = bind_when_available(&config.server.addr).await?;
+        let status_listener = bind_when_available(&config.server.status_addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let status_addr = local_addr(status_listener.as_ref())?;
 
@@ -137,12 +149,12 @@ impl StoreNode {
         };
         let start = Rng::from_entropy().u64();
         let (cluster_id, store_id) = (ident.cluster_id, ident.store_id);
-        let door = StoreDoor::new(PresenceService { cluster_id, store_id, start });
+        let gate = StoreGate::new(PresenceService { cluster_id, store_id, start });
         if let Some(listener) = listener {
-            let served = listen::serve(listener, Protocol::Http2, door.clone(), process.entrance());
+            let served = listen::serve(listener, Protocol::Http2, gate.clone(), process.acceptor());
             tasks.spawn(served);
         }
-        let place = Place::take(&placement, &store, &engine, &log, &cluster, start).await?;
+        let place = Registrar::take(&placement, &store, &engine, &log, &cluster, start).await?;
         let level = place.level();
 
         let addresses = Arc::new(placement.clone());
@@ -188,7 +200,7 @@ impl StoreNode {
         let raft = storage.raft().clone();
         transport.start(Arc::new(raft.clone()), snapshots);
 
-        let orders = Orders::new(placement.clone(), {
+        let orders = OperatorRunner::new(placement.clone(), {
             let raft = raft.clone();
             Arc::new(move |region, epoch, kind| raft.admin(region, epoch, kind))
         });
@@ -231,7 +243,7 @@ impl StoreNode {
         let heartbeats = Heartbeats::start(placement, reporting, process, tasks);
         let interval = config.raftstore.pd_store_heartbeat_tick_interval;
         tasks.spawn(place.keep(interval, forgotten, process.clone()));
-        let hand_over = HandOver {
+        let hand_over = LeaderTransfer {
             heartbeats: heartbeats.clone(),
             is_leaving,
             outcome: events.handed_over.subscribe(),
@@ -246,7 +258,7 @@ impl StoreNode {
             tracing::warn!("the regions of this store are not served yet");
         }
 
-        let times = RpcTimes::new(process.clock.clone());
+        let times = RpcLatency::new(process.clock.clone());
         let reads = reads(config, process)?;
         if addr.is_some() {
             let detector =
@@ -265,7 +277,7 @@ impl StoreNode {
             let leaving = Leaving::counted(move |piece| memory.count(piece));
             let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
             let entering = entering(bytes(requests), bytes(backlog), reads.memory().clone());
-            door.open(StoreMux {
+            gate.open(StoreMux {
                 forwarding,
                 tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))
                     .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
@@ -305,12 +317,12 @@ impl StoreNode {
                 Box::new(transport),
             ]);
             let probes = Probes::new(process, metrics);
-            let router = http::status::router(probes, config.clone(), storage.clone(), engine);
+            let router = status::router(probes, config.clone(), storage.clone(), engine);
             let served =
-                listen::serve(listener, Protocol::Any, HttpMux(router), process.entrance());
+                listen::serve(listener, Protocol::Any, HttpMux(router), process.acceptor());
             tasks.spawn(served);
         }
-        tasks.spawn(version_gc::run(
+        tasks.spawn(mvcc_gc::run(
             storage.clone(),
             gc_placement,
             config.gc.poll_safe_point_interval,
@@ -337,86 +349,43 @@ impl StoreNode {
         })
     }
 
-    pub(crate) fn addr(&self) -> Option<SocketAddr> {
+    pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
     /// What others dial, if they can.
-    pub(crate) fn address(&self) -> Option<String> {
+    pub fn address(&self) -> Option<String> {
         self.addr.map(|_| self.address.clone())
     }
 
-    pub(crate) fn status_addr(&self) -> Option<SocketAddr> {
+    pub fn status_addr(&self) -> Option<SocketAddr> {
         self.status_addr
     }
 
-    pub(crate) fn storage(&self) -> &Storage {
+    pub fn storage(&self) -> &Storage {
         &self.storage
     }
 
     /// Has others lead what this store leads, while it serves on; `stopping` are the stores of this process.
-    pub(crate) async fn hand_over(&self, stopping: Vec<StoreId>) {
+    pub async fn hand_over(&self, stopping: Vec<StoreId>) {
         self.hand_over.run(self.storage.raft(), stopping).await;
     }
 
     /// Ends the streams of other stores, which never end by themselves. What is proposed from here on is not answered.
-    pub(crate) fn disconnect(&self) {
+    pub fn disconnect(&self) {
         self.transport.stop();
     }
 
     /// Answers what waits and stops. Blocks.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         self.reads.stop();
         self.storage.shutdown();
     }
 }
 
-/// Opens a socket; none for an empty address. A machine that boots may get its address a moment after its programs have
-/// started: that is waited for, though not for ever, since somebody may have mistyped it.
-pub(crate) async fn bind(addr: &str) -> Result<Option<TcpListener>, StartError> {
-    const LOOKS_MAX: u32 = 60;
-    const PAUSE: Duration = Duration::from_millis(500);
-    if addr.is_empty() {
-        return Ok(None);
-    }
-    let mut looks = 1;
-    loop {
-        match listen::bind(addr).await {
-            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable && looks < LOOKS_MAX => {
-                if looks == 1 {
-                    tracing::warn!(addr, %error, "waiting for an address that this machine does not have");
-                }
-                looks += 1;
-                tokio::time::sleep(PAUSE).await;
-            }
-            bound => return bound.map(Some).map_err(|error| StartError::bind(addr, &error)),
-        }
-    }
-}
-
-/// Where a socket listens, with the port that it got.
-pub(crate) fn local_addr(listener: Option<&TcpListener>) -> Result<Option<SocketAddr>, StartError> {
-    listener
-        .map(TcpListener::local_addr)
-        .transpose()
-        .map_err(|error| StartError::bind("a new socket", &error))
-}
-
-/// Runs something that blocks where it holds up nobody.
-pub(crate) async fn blocking<T: Send + 'static, E: Into<StartError> + Send + 'static>(
-    work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, StartError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result.map_err(Into::into),
-        Err(error) => {
-            Err(StartError::new(Code::Bug, format!("a start-up step did not end: {error}")))
-        }
-    }
-}
-
 /// Waits until the regions of which nobody else has a replica are led, and the scheduler knows it: who is told that the
 /// store is ready may use them.
-async fn until_led(raft: &RaftHandle, placement: &Placement, own: StoreId) {
+async fn until_led(raft: &RaftHandle, placement: &SchedulerClient, own: StoreId) {
     let mut views = raft.views().all();
     views.retain(|view| view.region.peers.iter().all(|peer| peer.store_id == own));
     for view in views.iter().take(LED_REGIONS) {
@@ -475,7 +444,7 @@ fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
 #[derive(Debug)]
 struct StoreEvents {
     process: Process,
-    placement: Placement,
+    placement: SchedulerClient,
     runtime: Handle,
     unreported: Unreported,
     /// Questions about regions that may be under way.
@@ -491,7 +460,7 @@ struct StoreEvents {
 #[derive(Debug)]
 struct Told {
     heartbeats: Heartbeats,
-    orders: Orders,
+    orders: OperatorRunner,
     resolver: Resolver,
     raft: RaftHandle,
 }

@@ -23,16 +23,17 @@ use std::{
 };
 
 use client::scheduler::check;
+use config::StopCause;
 use futures_util::{Stream, StreamExt, stream};
 use proto::{metapb, pdpb};
 use raftstore::RegionReport;
+use rpc::{convert, net::listen, process::Process, timer};
 use scheduler::Order;
 use tokio::{sync::Notify, task::JoinSet};
 use tonic::codegen::BoxStream;
 use types::{Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAITING_MAX};
 
-use super::{Placement, PlacementError, Result, StoreMeta, StoreReport};
-use crate::{StopCause, convert, listen, server::Process, timer};
+use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
 
 /// How long it is waited before the scheduler is dialled again: at first, and at most.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
@@ -106,7 +107,7 @@ impl Heartbeats {
     /// Starts the task that reports, until the process drains. If the scheduler says that the store was removed, the
     /// process is stopped.
     pub(crate) fn start(
-        placement: Placement,
+        placement: SchedulerClient,
         reporting: Reporting,
         process: &Process,
         tasks: &mut JoinSet<()>,
@@ -186,14 +187,14 @@ impl Waiting {
 
 /// What the task of a store's heartbeats has.
 struct Reporter {
-    placement: Placement,
+    placement: SchedulerClient,
     reporting: Arc<Reporting>,
     waiting: Arc<Waiting>,
 }
 
 impl Reporter {
     /// Reports for ever, on one stream after the other; returns when the store has no business in the cluster any more.
-    async fn run(self) -> PlacementError {
+    async fn run(self) -> SchedulerError {
         let (shortest, longest) = PAUSE;
         let mut pause = shortest;
         let mut is_first = true;
@@ -248,8 +249,8 @@ impl Reporter {
         let id = reporting.store.id;
         match tokio::task::spawn_blocking(move || (reporting.seen)()).await {
             Ok(Ok(seen)) => self.placement.report_seen(id, &seen).await?,
-            Ok(Err(error)) => return Err(PlacementError::new(error.code(), error.to_string())),
-            Err(error) => return Err(PlacementError::new(Code::Bug, error.to_string())),
+            Ok(Err(error)) => return Err(SchedulerError::new(error.code(), error.to_string())),
+            Err(error) => return Err(SchedulerError::new(Code::Bug, error.to_string())),
         }
         match self.placement.store_address(id).await {
             Err(error) if error.code != Code::InvalidRequest => Err(error),
@@ -259,7 +260,7 @@ impl Reporter {
                 self.reporting.forgotten.notify_one();
                 let message =
                     "the scheduler has forgotten this store, which asks for its place again";
-                Err(PlacementError::new(Code::SchedulerUnreachable, message))
+                Err(SchedulerError::new(Code::SchedulerUnreachable, message))
             }
         }
     }
@@ -268,14 +269,14 @@ impl Reporter {
     async fn take_orders(
         &self,
         mut answers: BoxStream<pdpb::RegionHeartbeatResponse>,
-    ) -> PlacementError {
+    ) -> SchedulerError {
         loop {
             let answer = match answers.next().await {
                 Some(Ok(answer)) => answer,
                 Some(Err(status)) => return status.into(),
                 None => {
                     let message = "the scheduler takes no more heartbeats";
-                    return PlacementError::new(Code::SchedulerUnreachable, message);
+                    return SchedulerError::new(Code::SchedulerUnreachable, message);
                 }
             };
             let region = answer.region_id;
@@ -292,7 +293,7 @@ impl Reporter {
     }
 
     /// Reports the store, at once and then at its interval, until the scheduler says that it was removed.
-    async fn report_store(&self) -> PlacementError {
+    async fn report_store(&self) -> SchedulerError {
         let interval = self.reporting.store_interval.max(Duration::from_millis(1));
         let mut ticks = tokio::time::interval(interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -305,7 +306,7 @@ impl Reporter {
             let report = tokio::task::spawn_blocking(move || (reporting.store_report)()).await;
             let reported = match report {
                 Ok(report) => self.placement.report_store(&report).await,
-                Err(error) => Err(PlacementError::new(Code::Bug, error.to_string())),
+                Err(error) => Err(SchedulerError::new(Code::Bug, error.to_string())),
             };
             match reported {
                 Ok(()) => {}

@@ -1,45 +1,37 @@
 //! What a store asks of the scheduler: its place in the cluster, ids, the key mode; and what it reports.
 //!
-//! Two ways to the same services: [`Placement::Local`] calls those of this process, [`Placement::Remote`] asks as every
+//! Two ways to the same services: [`SchedulerClient::Local`] calls those of this process, [`SchedulerClient::Remote`] asks as every
 //! client does. A store never waits for the scheduler to serve data, with one exception: the very first write of a
 //! cluster in API mode v1, which latches the key mode.
 //!
-//! Questions are here; what goes on by itself is beside: `heartbeats.rs` keeps the scheduler informed, `orders.rs` does
-//! what it wants done, `place.rs` takes and keeps the store's place.
+//! Questions are here; what goes on by itself is beside: `heartbeats.rs` keeps the scheduler informed, `operators.rs` does
+//! what it wants done, `registration.rs` takes and keeps the store's place.
 
 pub(crate) mod heartbeats;
-pub(crate) mod orders;
-pub(crate) mod place;
+pub(crate) mod operators;
+pub(crate) mod registration;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unreported;
+pub mod waiting;
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use client::scheduler::{Reports, Scheduler, check, refusal};
+use config::StartError;
 use futures_util::{StreamExt, future::BoxFuture};
-use proto::{
-    internal::{self, placement_server::Placement as _},
-    metapb,
-    pdpb::{self, pd_server::Pd as _},
-};
+use proto::{internal, metapb, pdpb};
+use rpc::{convert, local::LocalScheduler};
 use scheduler::SplitIds;
 use storage::{Asking, KeyModeLatch, Latching, Timestamps};
 use tls::Security;
-use tonic::{Request, Status, codegen::BoxStream};
+use tonic::{Status, codegen::BoxStream};
 use types::{
     ApiMode, ClusterId, Code, FeatureLevel, KeyMode, PeerId, Region, RegionId, Seen, StoreId,
     TimeStamp, timestamp::LOGICAL_BITS,
 };
 
-use crate::{
-    convert,
-    members::Own,
-    service::{pd::PdService, placement::PlacementService},
-    transport::Addresses,
-};
+use crate::transport::Addresses;
 
 /// How long one question to the scheduler may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,28 +39,34 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Why the scheduler did not answer, or said no.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct PlacementError {
+pub struct SchedulerError {
     pub(crate) code: Code,
     pub(crate) message: String,
 }
 
-impl PlacementError {
-    pub(crate) fn new(code: Code, message: impl Into<String>) -> PlacementError {
-        PlacementError { code, message: message.into() }
+impl SchedulerError {
+    pub(crate) fn new(code: Code, message: impl Into<String>) -> SchedulerError {
+        SchedulerError { code, message: message.into() }
     }
 }
 
-impl From<client::Error> for PlacementError {
-    fn from(error: client::Error) -> PlacementError {
+impl From<client::Error> for SchedulerError {
+    fn from(error: client::Error) -> SchedulerError {
         match error {
-            client::Error::Scheduler { code, message } => PlacementError { code, message },
-            other => PlacementError::new(other.code(), other.to_string()),
+            client::Error::Scheduler { code, message } => SchedulerError { code, message },
+            other => SchedulerError::new(other.code(), other.to_string()),
         }
     }
 }
 
-impl From<Status> for PlacementError {
-    fn from(status: Status) -> PlacementError {
+impl From<SchedulerError> for StartError {
+    fn from(error: SchedulerError) -> StartError {
+        StartError::new(error.code, error.message)
+    }
+}
+
+impl From<Status> for SchedulerError {
+    fn from(status: Status) -> SchedulerError {
         refusal(&status).into()
     }
 }
@@ -112,84 +110,73 @@ pub(crate) struct StoreReport {
 
 /// A way to the scheduler. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) enum Placement {
+pub enum SchedulerClient {
     /// The scheduler of this process: its services, called without a network.
-    Local(Arc<Local>),
+    Local(Arc<LocalScheduler>),
     /// A scheduler elsewhere.
     Remote(Arc<Scheduler>),
 }
 
-/// The services of the scheduler in this process, and the way to its other members.
-#[derive(Clone, Debug)]
-pub(crate) struct Local {
-    pub(crate) cluster_id: ClusterId,
-    pub(crate) pd: PdService,
-    pub(crate) internal: PlacementService,
-    pub(crate) own: Own,
-    /// Used while another member leads.
-    pub(crate) others: Arc<OnceLock<Arc<Scheduler>>>,
-}
-
-type Result<T, E = PlacementError> = std::result::Result<T, E>;
+type Result<T, E = SchedulerError> = std::result::Result<T, E>;
 
 /// Asks one of PD's calls, here or elsewhere. The header of the request is filled in, and one that refuses is an error.
 macro_rules! ask {
     ($placement:ident.$call:ident($request:expr)) => {
         match &$placement.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 let mut request = $request;
-                request.header = local.pd.request_header();
-                let answer = local.pd.$call(Request::new(request)).await?.into_inner();
+                request.header = local.header.clone();
+                let answer = local.pd.$call(request).await?;
                 check(answer.header.as_ref())?;
                 answer
             }
-            Placement::Remote(scheduler) => scheduler.$call($request).await?,
+            SchedulerClient::Remote(scheduler) => scheduler.$call($request).await?,
         }
     };
 }
 
-impl Placement {
+impl SchedulerClient {
     /// The scheduler behind `endpoints`. Dials nobody yet.
     ///
     /// # Errors
     /// An address that is none.
-    pub(crate) fn remote(endpoints: &[String], security: &Security) -> Result<Placement> {
+    pub fn remote(endpoints: &[String], security: &Security) -> Result<SchedulerClient> {
         let scheduler = Scheduler::with_security(endpoints, TIMEOUT, security.clone())?;
-        Ok(Placement::Remote(Arc::new(scheduler)))
+        Ok(SchedulerClient::Remote(Arc::new(scheduler)))
     }
 
     /// How stores are dialled.
-    pub(crate) fn security(&self) -> &Security {
+    pub fn security(&self) -> &Security {
         match self {
-            Placement::Local(local) => local.pd.security(),
-            Placement::Remote(scheduler) => scheduler.security(),
+            SchedulerClient::Local(local) => &local.security,
+            SchedulerClient::Remote(scheduler) => scheduler.security(),
         }
     }
 
     /// The way to the leader, as far as that is known here.
-    pub(super) fn way(&self) -> Result<Placement> {
-        let Placement::Local(local) = self else { return Ok(self.clone()) };
-        if !matches!(local.pd.scheduler().check_leads(), Err(scheduler::Error::NotLeader { .. })) {
+    pub(super) fn way(&self) -> Result<SchedulerClient> {
+        let SchedulerClient::Local(local) = self else { return Ok(self.clone()) };
+        if !matches!(local.scheduler.check_leads(), Err(scheduler::Error::NotLeader { .. })) {
             return Ok(self.clone());
         }
         if let Some(others) = local.others.get() {
-            return Ok(Placement::Remote(Arc::clone(others)));
+            return Ok(SchedulerClient::Remote(Arc::clone(others)));
         }
-        let (addresses, security) = (local.own.addresses(), local.pd.security().clone());
+        let (addresses, security) = ((local.addresses)(), local.security.clone());
         // After a move, another cluster may be using a member's old address.
         let others = Scheduler::with_security(addresses, TIMEOUT, security)?;
         let others = Arc::new(others.of_cluster(local.cluster_id));
-        Ok(Placement::Remote(Arc::clone(local.others.get_or_init(|| others))))
+        Ok(SchedulerClient::Remote(Arc::clone(local.others.get_or_init(|| others))))
     }
 
     /// What is fixed or latched for the whole cluster.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState> {
         let state = match &self.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 let request = internal::GetClusterStateRequest { cluster_id: local.cluster_id.0 };
-                local.internal.get_cluster_state(Request::new(request)).await?.into_inner()
+                local.internal.get_cluster_state(request).await?
             }
-            Placement::Remote(scheduler) => scheduler.get_cluster_state().await?,
+            SchedulerClient::Remote(scheduler) => scheduler.get_cluster_state().await?,
         };
         let (api, is_api_undecided) = (api_mode(state.api_mode)?, state.api_mode_undecided);
         let key_mode = convert::key_mode(state.key_mode);
@@ -208,11 +195,11 @@ impl Placement {
         let wanted = convert::api_mode_to_proto(wanted).into();
         let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted };
         let response = match &self.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
-                local.internal.choose_api_mode(Request::new(request)).await?.into_inner()
+                local.internal.choose_api_mode(request).await?
             }
-            Placement::Remote(scheduler) => scheduler.choose_api_mode(request).await?,
+            SchedulerClient::Remote(scheduler) => scheduler.choose_api_mode(request).await?,
         };
         api_mode(response.decided)
     }
@@ -268,11 +255,11 @@ impl Placement {
     pub(crate) async fn report_seen(&self, store: StoreId, seen: &Seen) -> Result<()> {
         let mut request = convert::seen_to_proto(store, seen);
         match &self.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
-                local.internal.report_seen(Request::new(request)).await?;
+                local.internal.report_seen(request).await?;
             }
-            Placement::Remote(scheduler) => match scheduler.report_seen(request).await {
+            SchedulerClient::Remote(scheduler) => match scheduler.report_seen(request).await {
                 // One of the first release, or a PD.
                 Err(error) if error.code() == Code::Unsupported => {}
                 reported => drop(reported?),
@@ -290,13 +277,13 @@ impl Placement {
         let store = answer.store.unwrap_or_default();
         if store.state() == metapb::StoreState::Tombstone {
             let message = format!("store {id} was removed from the cluster");
-            return Err(PlacementError::new(Code::StoreRemoved, message));
+            return Err(SchedulerError::new(Code::StoreRemoved, message));
         }
         Ok(if store.peer_address.is_empty() { store.address } else { store.peer_address })
     }
 
     /// Where clients reach the stores that are not gone for good.
-    pub(crate) async fn store_addresses(&self) -> Result<Vec<String>> {
+    pub async fn store_addresses(&self) -> Result<Vec<String>> {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
         let stores = ask!(self.get_all_stores(request)).stores;
         Ok(stores.into_iter().map(|store| store.address).collect())
@@ -328,7 +315,7 @@ impl Placement {
     }
 
     /// The id and address of every store that is not a tombstone.
-    pub(crate) async fn stores(&self) -> Result<Vec<(StoreId, String)>> {
+    pub async fn stores(&self) -> Result<Vec<(StoreId, String)>> {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
         let stores = ask!(self.get_all_stores(request)).stores;
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.address)).collect())
@@ -411,15 +398,15 @@ impl Placement {
         reports: Reports,
     ) -> Result<BoxStream<pdpb::RegionHeartbeatResponse>> {
         match &self.way()? {
-            Placement::Local(local) => {
-                let header = local.pd.request_header();
+            SchedulerClient::Local(local) => {
+                let header = local.header.clone();
                 let reports = reports().map(move |report| {
                     let header = header.clone();
                     Ok(pdpb::RegionHeartbeatRequest { header, ..report })
                 });
-                Ok(local.pd.serve_heartbeats(reports.boxed()))
+                Ok((local.heartbeats)(reports.boxed()))
             }
-            Placement::Remote(scheduler) => Ok(scheduler.region_heartbeat(reports).await?),
+            SchedulerClient::Remote(scheduler) => Ok(scheduler.region_heartbeat(reports).await?),
         }
     }
 
@@ -427,7 +414,7 @@ impl Placement {
     async fn timestamp_now(&self) -> Result<TimeStamp> {
         match ask!(self.get_min_ts(pdpb::GetMinTsRequest { header: None })).timestamp {
             Some(ts) => Ok(TimeStamp(((ts.physical as u64) << LOGICAL_BITS) + ts.logical as u64)),
-            None => Err(PlacementError::new(Code::Bug, "the scheduler gave no timestamp")),
+            None => Err(SchedulerError::new(Code::Bug, "the scheduler gave no timestamp")),
         }
     }
 
@@ -439,16 +426,16 @@ impl Placement {
 
     async fn latch_key_mode(&self, wanted: KeyMode) -> Result<KeyMode> {
         let answer = match &self.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 let wanted = convert::key_mode_to_proto(Some(wanted)).into();
                 let cluster_id = local.cluster_id.0;
                 let request = internal::LatchKeyModeRequest { cluster_id, wanted };
-                local.internal.latch_key_mode(Request::new(request)).await?.into_inner()
+                local.internal.latch_key_mode(request).await?
             }
-            Placement::Remote(scheduler) => scheduler.latch_key_mode(wanted).await?,
+            SchedulerClient::Remote(scheduler) => scheduler.latch_key_mode(wanted).await?,
         };
         convert::key_mode(answer.decided).ok_or_else(|| {
-            PlacementError::new(
+            SchedulerError::new(
                 Code::Bug,
                 "the scheduler latched no key mode although it was asked to",
             )
@@ -458,32 +445,32 @@ impl Placement {
 
 fn api_mode(mode: i32) -> Result<ApiMode> {
     convert::api_mode(mode).ok_or_else(|| {
-        PlacementError::new(
+        SchedulerError::new(
             Code::ApiVersionMismatch,
             "the cluster has an API mode that this version does not know",
         )
     })
 }
 
-impl Addresses for Placement {
+impl Addresses for SchedulerClient {
     fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String>> {
         let placement = self.clone();
         Box::pin(async move { placement.store_address(store).await })
     }
 
     fn security(&self) -> Security {
-        Placement::security(self).clone()
+        SchedulerClient::security(self).clone()
     }
 }
 
-impl Timestamps for Placement {
+impl Timestamps for SchedulerClient {
     fn timestamp(&self) -> Asking {
         let placement = self.clone();
         Box::pin(async move { placement.timestamp_now().await.map_err(|error| error.to_string()) })
     }
 }
 
-impl KeyModeLatch for Placement {
+impl KeyModeLatch for SchedulerClient {
     fn latch(&self, wanted: KeyMode) -> Latching {
         let placement = self.clone();
         Box::pin(async move {
@@ -499,7 +486,7 @@ pub(crate) fn store_to_proto(store: &StoreMeta) -> metapb::Store {
         address: store.address.clone(),
         status_address: store.status_address.clone(),
         peer_address: store.address.clone(),
-        version: crate::TIKV_VERSION.to_owned(),
+        version: rpc::TIKV_VERSION.to_owned(),
         git_hash: concat!("tinykv-", env!("CARGO_PKG_VERSION")).to_owned(),
         labels: store
             .labels

@@ -17,30 +17,30 @@ use types::{
     limits::{SPLIT_REGIONS_MAX, SPLITS_UNDER_WAY_MAX},
 };
 
-use super::{Placement, PlacementError, Result};
+use super::{Result, SchedulerClient, SchedulerError};
 
 /// Proposes something to a region of this store. Never blocks; nobody waits for what comes of it.
 pub(crate) type Admin = Arc<dyn Fn(RegionId, RegionEpoch, RequestKind) + Send + Sync>;
 
 /// Carries out what is wanted of the regions of a store. Clones share it; all may be used on any thread.
 #[derive(Clone)]
-pub(crate) struct Orders {
+pub(crate) struct OperatorRunner {
     inside: Arc<Inside>,
 }
 
 struct Inside {
-    placement: Placement,
+    placement: SchedulerClient,
     admin: Admin,
     runtime: Handle,
     /// Regions for whose split the scheduler is being asked for ids.
     splitting: Mutex<BTreeSet<RegionId>>,
 }
 
-impl Orders {
+impl OperatorRunner {
     /// Must be called on the runtime on which the scheduler is to be asked.
-    pub(crate) fn new(placement: Placement, admin: Admin) -> Orders {
+    pub(crate) fn new(placement: SchedulerClient, admin: Admin) -> OperatorRunner {
         let (runtime, splitting) = (Handle::current(), Mutex::default());
-        Orders { inside: Arc::new(Inside { placement, admin, runtime, splitting }) }
+        OperatorRunner { inside: Arc::new(Inside { placement, admin, runtime, splitting }) }
     }
 
     /// Does what the scheduler wants, if the region is still as it was when that was wanted.
@@ -111,21 +111,21 @@ impl Inside {
 
 /// The regions that a split of `region` at `keys`, [`SPLIT_REGIONS_MAX`] at most, makes; with ids of the scheduler.
 pub(crate) async fn split_children(
-    placement: &Placement,
+    placement: &SchedulerClient,
     region: &Region,
     keys: Vec<Bytes>,
 ) -> Result<Vec<SplitChild>> {
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
-    if !crate::memory_quota::has_room_for_regions(keys.len()) {
+    if !rpc::admission::memory_quota::has_room_for_regions(keys.len()) {
         let message = format!(
             "there is no memory for {count} more regions: raise memory.limit or add stores"
         );
-        return Err(PlacementError::new(Code::ServerIsBusy, message));
+        return Err(SchedulerError::new(Code::ServerIsBusy, message));
     }
     let ids = placement.ask_batch_split(region, count).await?;
     if ids.len() != keys.len() {
         let message = format!("{count} new regions have {} ids", ids.len());
-        return Err(PlacementError::new(Code::Bug, message));
+        return Err(SchedulerError::new(Code::Bug, message));
     }
     let child = |(start, ids): (Bytes, scheduler::SplitIds)| SplitChild {
         start,
@@ -162,8 +162,8 @@ fn member_change(change: &PeerChange) -> (Option<PeerRole>, Peer) {
     (role, change.peer)
 }
 
-impl fmt::Debug for Orders {
+impl fmt::Debug for OperatorRunner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Orders({:?})", self.inside.placement)
+        write!(f, "OperatorRunner({:?})", self.inside.placement)
     }
 }

@@ -9,17 +9,22 @@
 
 use std::{sync::Arc, time::Duration};
 
+use config::{StartError, StopCause};
 use engine::Engine;
-use proto::internal::{self, placement_server::Placement as _};
+use proto::internal;
 use raft_log::RaftLog;
+use rpc::{
+    convert,
+    net::listen,
+    process::{Process, blocking},
+    timer,
+};
 use runtime::Rng;
 use storage::identity;
 use tokio::sync::Notify;
-use tonic::Request;
 use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, Standing, limits};
 
-use super::{ClusterState, Placement, Result, StoreMeta, store_to_proto};
-use crate::{StartError, StopCause, convert, listen, server::Process, store_node::blocking, timer};
+use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
 
 /// How often a store registers while the scheduler cannot resolve its host name, and the time between two attempts. The wait is
 /// bounded because the name may be mistyped.
@@ -28,8 +33,8 @@ const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A store's place.
 #[derive(Debug)]
-pub(crate) struct Place {
-    placement: Placement,
+pub(crate) struct Registrar {
+    placement: SchedulerClient,
     engine: Arc<dyn Engine>,
     store: StoreMeta,
     api: ApiMode,
@@ -43,21 +48,21 @@ pub(crate) struct Place {
     rng: Rng,
 }
 
-impl Place {
+impl Registrar {
     /// Takes the store's place in the cluster: clients must find it before it serves. `start` is what it answers when it is
     /// called back.
     ///
     /// # Errors
     /// The scheduler refuses the store, or does not answer; the store's data can't be read or written.
     pub(crate) async fn take(
-        placement: &Placement,
+        placement: &SchedulerClient,
         store: &StoreMeta,
         engine: &Arc<dyn Engine>,
         log: &RaftLog,
         cluster: &ClusterState,
         start: u64,
-    ) -> Result<Place, StartError> {
-        let mut place = Place {
+    ) -> Result<Registrar, StartError> {
+        let mut place = Registrar {
             placement: placement.clone(),
             engine: Arc::clone(engine),
             store: store.clone(),
@@ -249,24 +254,24 @@ fn first_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, Star
 }
 
 /// The scheduler's calls. The cluster that a request names is filled in.
-impl Placement {
+impl SchedulerClient {
     async fn join(&self, mut request: internal::JoinRequest) -> Result<internal::JoinResponse> {
         Ok(match &self.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
-                local.internal.join(Request::new(request)).await?.into_inner()
+                local.internal.join(request).await?
             }
-            Placement::Remote(scheduler) => scheduler.join(request).await?,
+            SchedulerClient::Remote(scheduler) => scheduler.join(request).await?,
         })
     }
 
     async fn stay(&self, mut request: internal::StayRequest) -> Result<internal::StayResponse> {
         Ok(match &self.way()? {
-            Placement::Local(local) => {
+            SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
-                local.internal.stay(Request::new(request)).await?.into_inner()
+                local.internal.stay(request).await?
             }
-            Placement::Remote(scheduler) => scheduler.stay(request).await?,
+            SchedulerClient::Remote(scheduler) => scheduler.stay(request).await?,
         })
     }
 }

@@ -5,19 +5,21 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use config::{Config, EngineKind, StopCause};
 use raftstore::store::RequestKind;
+use rpc::{
+    net::{acceptor::Access, listen::Phase},
+    process::Process,
+};
 use scheduler::{Change, Instruction, Order, PeerChange, PeerChangeKind};
+use scheduler_server::SchedulerNode;
 use tokio::{sync::mpsc, task::JoinSet};
 use types::{Bytes, KeyRange, Peer, PeerRole, RegionEpoch, TimeStamp};
 
 use super::{
     heartbeats::{Heartbeats, Reporting},
-    orders::{Orders, to_request},
+    operators::{OperatorRunner, to_request},
     *,
-};
-use crate::{
-    Config, StopCause, config::EngineKind, entrance::Access, listen::Phase,
-    scheduler_node::SchedulerNode, server::Process,
 };
 
 /// A scheduler that was started, and what stops it.
@@ -38,12 +40,12 @@ impl Running {
         self.node.addr().expect("it listens")
     }
 
-    fn local(&self) -> Placement {
-        Placement::Local(self.node.local())
+    fn local(&self) -> SchedulerClient {
+        SchedulerClient::Local(self.node.local())
     }
 
-    fn remote(&self) -> Placement {
-        Placement::remote(&[self.addr().to_string()], &Security::default()).unwrap()
+    fn remote(&self) -> SchedulerClient {
+        SchedulerClient::remote(&[self.addr().to_string()], &Security::default()).unwrap()
     }
 
     async fn stop(mut self) {
@@ -81,7 +83,7 @@ fn report() -> raftstore::RegionReport {
 }
 
 /// A cluster of three empty stores, and a region on the first of them that lacks replicas.
-async fn bootstrap(placement: &Placement) {
+async fn bootstrap(placement: &SchedulerClient) {
     assert!(placement.bootstrap(&store(1), &[region()]).await.unwrap());
     for id in [2, 3] {
         placement.put_store(&store(id)).await.unwrap();
@@ -89,7 +91,7 @@ async fn bootstrap(placement: &Placement) {
     others_report(placement).await;
 }
 
-async fn others_report(placement: &Placement) {
+async fn others_report(placement: &SchedulerClient) {
     for id in [2, 3] {
         placement.report_seen(StoreId(id), &Seen::default()).await.unwrap();
         placement.report_store(&store_report(id)).await.unwrap();
@@ -111,7 +113,7 @@ struct Reporter {
 }
 
 impl Reporter {
-    fn start(placement: Placement, id: u64) -> Reporter {
+    fn start(placement: SchedulerClient, id: u64) -> Reporter {
         let (on_order, orders) = mpsc::unbounded_channel();
         let (on_resend, resends) = mpsc::unbounded_channel();
         let reporting = Reporting {
@@ -196,14 +198,14 @@ async fn a_store_that_was_removed_stops() {
     let leader = Reporter::start(running.remote(), 1);
     leader.heartbeats.send(report());
     let removed = Reporter::start(running.remote(), 3);
-    let scheduler = running.node.local().pd.scheduler().clone();
+    let scheduler = running.node.local().scheduler.clone();
     scheduler.run(|scheduler, _| scheduler.remove_store(StoreId(3))).await.unwrap();
     let cause = removed.stopped().await;
     assert_eq!(cause.code, Code::StoreRemoved, "{cause:?}");
     assert!(leader.process.stopped.borrow().is_none());
 
     let placement = running.remote();
-    let code = |error: PlacementError| error.code;
+    let code = |error: SchedulerError| error.code;
     assert_eq!(placement.put_store(&store(3)).await.map_err(code), Err(Code::StoreRemoved));
     assert_eq!(placement.store_address(StoreId(3)).await.map_err(code), Err(Code::StoreRemoved));
     running.stop().await;
@@ -231,7 +233,7 @@ async fn another_cluster_at_the_same_address_is_not_taken_for_ours() {
     let placement = running.remote();
     bootstrap(&placement).await;
     let config = Config {
-        scheduler: crate::config::SchedulerSettings {
+        scheduler: config::SchedulerSettings {
             addr: running.addr().to_string(),
             ..config().scheduler
         },
@@ -250,15 +252,15 @@ async fn another_cluster_at_the_same_address_is_not_taken_for_ours() {
 type Proposals = Arc<Mutex<mpsc::UnboundedSender<(RegionId, RegionEpoch, RequestKind)>>>;
 
 fn orders(
-    placement: Placement,
-) -> (Orders, mpsc::UnboundedReceiver<(RegionId, RegionEpoch, RequestKind)>) {
+    placement: SchedulerClient,
+) -> (OperatorRunner, mpsc::UnboundedReceiver<(RegionId, RegionEpoch, RequestKind)>) {
     let (sender, proposals) = mpsc::unbounded_channel();
     let sender: Proposals = Arc::new(Mutex::new(sender));
     let admin = move |region, epoch, kind| {
         let sender = sender.lock().unwrap();
         sender.send((region, epoch, kind)).unwrap();
     };
-    (Orders::new(placement, Arc::new(admin)), proposals)
+    (OperatorRunner::new(placement, Arc::new(admin)), proposals)
 }
 
 fn order(instruction: Instruction) -> Order {
@@ -343,7 +345,7 @@ async fn admin_operators_reach_the_leader() {
     let mut reporter = Reporter::start(running.remote(), 1);
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;
-    let scheduler = running.node.local().pd.scheduler().clone();
+    let scheduler = running.node.local().scheduler.clone();
     let keys: Vec<Bytes> = vec!["k".into()];
     let split = Change::Split { keys: keys.clone() };
     let replace = scheduler.run(|scheduler, _| {

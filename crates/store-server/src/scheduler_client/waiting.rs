@@ -5,19 +5,21 @@
 
 use std::{sync::Arc, time::Duration};
 
+use config::{Config, StartError};
+use rpc::{
+    monitoring::probes,
+    net::{
+        acceptor::Access,
+        listen::{self, Protocol},
+        mux::HttpMux,
+    },
+    process::Process,
+};
 use runtime::Clock;
 use tokio::task::JoinSet;
 use types::Code;
 
-use crate::{
-    Config, StartError,
-    entrance::Access,
-    http::probes,
-    listen::{self, Protocol},
-    mux::HttpMux,
-    placement::Placement,
-    server::Process,
-};
+use super::SchedulerClient;
 
 /// The time between two attempts: at first, and at most.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -30,7 +32,7 @@ const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_
 ///
 /// A store that has certificates also waits after a failed handshake. Both sides reload renewed certificates while they run,
 /// and a scheduler that stops during the handshake looks like one without TLS.
-pub(crate) fn may_pass(error: &StartError, has_tls: bool) -> bool {
+pub fn may_pass(error: &StartError, has_tls: bool) -> bool {
     match error.code() {
         Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported => true,
         Code::CertificateRefused | Code::TlsMismatch => has_tls,
@@ -40,7 +42,7 @@ pub(crate) fn may_pass(error: &StartError, has_tls: bool) -> bool {
 
 /// A store that waits for its scheduler.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub struct Waiting {
     clock: Arc<dyn Clock>,
     began: Duration,
     pause: Duration,
@@ -48,7 +50,8 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    pub(crate) fn begin(clock: Arc<dyn Clock>) -> Waiting {
+    /// Starts to wait now.
+    pub fn begin(clock: Arc<dyn Clock>) -> Waiting {
         let (began, pause) = (clock.monotonic(), PAUSE.0);
         Waiting { clock, began, pause, reminders: Reminders { next: REMINDERS.0 } }
     }
@@ -57,7 +60,7 @@ impl Waiting {
     ///
     /// # Errors
     /// What waiting does not help.
-    pub(crate) async fn for_scheduler(
+    pub async fn for_scheduler(
         &mut self,
         config: &Config,
         access: &Access,
@@ -85,7 +88,7 @@ impl Waiting {
             tokio::time::sleep(self.pause).await;
             self.pause = (2 * self.pause).min(PAUSE.1);
             // Connections of their own: a name may lead elsewhere by now.
-            let placement = Placement::remote(&config.scheduler.endpoints, &access.security)?;
+            let placement = SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?;
             let asked = placement.cluster_state().await;
             match asked.map_err(StartError::from) {
                 Err(other) if may_pass(&other, access.security.has_tls()) => error = other,
@@ -106,7 +109,7 @@ async fn serve_probes(config: &Config, access: &Access, error: &StartError) -> J
             let router = HttpMux(probes::starting(&error.to_string()));
             let process = process.clone();
             tasks.spawn(async move {
-                listen::serve(listener, Protocol::Any, router, process.entrance()).await;
+                listen::serve(listener, Protocol::Any, router, process.acceptor()).await;
             });
         }
     }

@@ -40,12 +40,13 @@ use proto::{
         batch_commands_response::{Response, response::Cmd as Reply},
     },
 };
+use rpc::auth::StreamRights;
 use storage::{Error, View};
 use tonic::Status;
 use types::{RegionError, limits};
 
-use super::{feedback, kv::KvService, not_served, rpc_times::Method};
-use crate::{errors::Answer, rights::StreamRights};
+use super::unsupported;
+use crate::kv::{KvService, errors::Answer, feedback, latency::Method};
 
 type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
@@ -395,7 +396,7 @@ impl BatchCommands {
                 pending!(DeleteRange as KvDeleteRange, kv_delete_range, request)
             }
             Some(Command::Coprocessor(request)) => pending!(Coprocessor, coprocessor, request),
-            Some(command) => Started::Answered(not_served::refuse(&command)),
+            Some(command) => Started::Answered(unsupported::refuse(&command)),
             // Unknown to us: an answer without content, so that the client does not wait for it.
             None => Started::Answered(None),
         }

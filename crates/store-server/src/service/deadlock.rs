@@ -10,8 +10,8 @@ use txn::deadlock::{Circle, key_hash};
 use types::TimeStamp;
 
 use crate::{
-    convert_txn::{wait, wait_to_proto},
-    deadlocks::DeadlockDetector,
+    kv::txn::convert_txn::{wait, wait_to_proto},
+    workers::deadlock_detector::DeadlockDetector,
 };
 
 /// The service of one store.

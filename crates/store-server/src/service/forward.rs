@@ -11,30 +11,14 @@ use std::{
 
 use http::{HeaderName, Request, Response};
 use hyper::body::Incoming;
+use rpc::net::mux::pass_on;
 use tonic::{Status, body::Body, transport::Channel};
-use tower::{Service, ServiceExt};
 use types::limits;
 
-use crate::{entrance::name_sender, placement::Placement};
+use crate::scheduler_client::SchedulerClient;
 
 /// Names the store that a call is for.
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-host");
-
-/// Passes a request on as it came, whatever service and however long its stream, with the name of whoever has sent it.
-///
-/// # Errors
-/// Why nobody answers.
-pub(crate) async fn pass_on(
-    mut channel: Channel,
-    mut request: Request<Incoming>,
-) -> Result<Response<Body>, String> {
-    name_sender(&mut request);
-    let answered = match channel.ready().await {
-        Ok(channel) => channel.call(request.map(Body::new)).await,
-        Err(error) => Err(error),
-    };
-    answered.map_err(|error| client::dial::innermost(&error))
-}
 
 /// Passes calls on. Clones share connections.
 #[derive(Clone, Debug)]
@@ -42,7 +26,7 @@ pub(crate) struct Forwarding(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    placement: Placement,
+    placement: SchedulerClient,
     /// What others dial to reach this store.
     own: String,
     /// One connection to each store that was asked for.
@@ -50,7 +34,7 @@ struct Inner {
 }
 
 impl Forwarding {
-    pub(crate) fn new(placement: Placement, own: String) -> Forwarding {
+    pub(crate) fn new(placement: SchedulerClient, own: String) -> Forwarding {
         Forwarding(Arc::new(Inner { placement, own, channels: Mutex::default() }))
     }
 

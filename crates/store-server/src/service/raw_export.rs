@@ -5,11 +5,12 @@ use std::collections::VecDeque;
 
 use futures_util::{StreamExt, stream};
 use proto::internal::{RawExportPart, RawExportRequest, RawRecord, raw_export_server::RawExport};
+use rpc::{convert, net::acceptor::space_of};
 use storage::{KvPair, RawPage, Storage, View};
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::{Cf, KeyRange, RequestContext};
 
-use crate::{convert, entrance::space_of, errors::Answer, reads::Reads};
+use crate::kv::{errors::Answer, reads::Reads};
 
 /// Bytes of one part: long enough that the change of threads for each costs nothing, short enough that a slow reader holds
 /// little memory.

@@ -9,11 +9,10 @@ use proto::{
     metapb,
 };
 use raftstore::store::RequestKind;
+use rpc::convert::{self, inventory};
 use storage::Storage;
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::Region;
-
-use crate::{convert, errors, recovery::wire};
 
 /// The service of a store.
 #[derive(Clone, Debug)]
@@ -85,12 +84,12 @@ impl StoreRecovery for RecoveryService {
         let inventory = match taken {
             Ok(Ok(inventory)) => inventory,
             Ok(Err(error)) => {
-                let text = errors::with_remedy(&error.to_string(), error.code());
+                let text = convert::with_remedy(&error.to_string(), error.code());
                 return Err(Status::unavailable(text));
             }
             Err(error) => return Err(Status::internal(error.to_string())),
         };
-        let parts = wire::to_parts(&inventory, self.store.clone());
+        let parts = inventory::to_parts(&inventory, self.store.clone());
         Ok(Response::new(stream::iter(parts).map(Ok).boxed()))
     }
 }

@@ -8,13 +8,15 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use config::Config;
 use engine::Engine;
+use rpc::{
+    TIKV_VERSION,
+    monitoring::probes::{self, Probes},
+};
 use serde_json::json;
 use storage::Storage;
 use tokio::sync::Mutex;
-
-use super::probes::{self, Probes};
-use crate::{Config, TIKV_VERSION};
 
 /// The paths of the status port.
 pub(crate) fn router(

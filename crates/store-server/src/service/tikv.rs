@@ -8,17 +8,19 @@ use proto::{
     Batch, Rooms, coprocessor, kvrpcpb,
     tikvpb::{BatchCommandsResponse, tikv_server::Tikv},
 };
+use rpc::{
+    auth::StreamRights,
+    convert::key_range,
+    net::{
+        acceptor::{Caller, space_of},
+        listen::{self, Phase},
+    },
+};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
-use super::{batch_commands::BatchCommands, kv::KvService, rpc_times::Method};
-use crate::{
-    convert::key_range,
-    entrance::{Caller, space_of},
-    errors::Answer,
-    listen::{self, Phase},
-    rights::StreamRights,
-};
+use super::batch_commands::BatchCommands;
+use crate::kv::{KvService, errors::Answer, latency::Method};
 
 /// The service of a store, as every TiKV client calls it.
 #[derive(Clone, Debug)]

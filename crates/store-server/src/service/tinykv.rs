@@ -8,8 +8,7 @@ use proto::{coprocessor, kvrpcpb, tinykv::kvrpc, tinykvpb::tiny_kv_server::TinyK
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
-use super::{kv::KvService, rpc_times::Method, txn::OnMissing};
-use crate::errors::Answer;
+use crate::kv::{KvService, errors::Answer, latency::Method, txn::OnMissing};
 
 /// The service of a store, as the course's clients call it.
 #[derive(Clone, Debug)]

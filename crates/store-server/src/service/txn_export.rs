@@ -4,13 +4,13 @@ use std::pin::pin;
 
 use engine::Snapshot;
 use proto::internal::{WrittenRequest, WrittenResponse, txn_export_server::TxnExport};
+use rpc::net::acceptor::space_of;
 use storage::Wanted;
 use tonic::{Request, Response, Status};
 use txn::Read;
 use types::{KeyRange, Region, RegionError, TimeStamp, limits};
 
-use super::kv::KvService;
-use crate::{entrance::space_of, errors::Answer, reads::Allowed};
+use crate::kv::{KvService, errors::Answer, reads::Allowed};
 
 /// Keys of one answer. Who asks reads their values then, and holds both in memory.
 const KEYS: usize = 1024;

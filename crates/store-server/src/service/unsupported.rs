@@ -14,10 +14,10 @@ use proto::{
 };
 use types::Code;
 
-use crate::errors::with_remedy;
+use rpc::convert::with_remedy;
 
 /// The refusal of `command`; `None`: nobody knows what it is.
-pub(super) fn refuse(command: &Command) -> Option<Reply> {
+pub(crate) fn refuse(command: &Command) -> Option<Reply> {
     let pipelined = || KeyError {
         abort: with_remedy("pipelined transactions are not served", Code::Unsupported),
         ..KeyError::default()

@@ -1,4 +1,4 @@
-//! What the transport has done, counted. Read by [`crate::metrics`].
+//! What the transport has done, counted. Read by `node/metrics.rs`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -34,6 +34,8 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use handshake::Speakers;
+use outbox::Outbox;
 use proto::internal::store_transport_server::StoreTransportServer;
 use raftstore::{
     StoreMessage,
@@ -41,18 +43,15 @@ use raftstore::{
     snapshot::{Descriptor, Snapshots},
 };
 use runtime::Rng;
+use snapshots::Sends;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
 use types::{ClusterId, ClusterLevel, StoreId, limits};
 
-use crate::placement::PlacementError;
+use crate::scheduler_client::SchedulerError;
 
 pub(crate) use counters::{COUNTERS, Counter, Counters};
 pub(crate) use receive::Receiver;
-
-use handshake::Speakers;
-use outbox::Outbox;
-use snapshots::Sends;
 
 /// Says where stores are.
 pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
@@ -60,7 +59,7 @@ pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The store is unknown or gone for good, or nobody knows at the moment.
-    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, PlacementError>>;
+    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>>;
 
     /// How they are dialled.
     fn security(&self) -> Security {

@@ -48,7 +48,7 @@ use super::{
     receive::{check_stores, refuse},
     wire::{self, WireError},
 };
-use crate::disk;
+use crate::node::disk;
 
 /// Room for the snapshots that leave.
 #[derive(Debug)]

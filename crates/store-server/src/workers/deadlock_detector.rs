@@ -26,8 +26,8 @@ use txn::{
 use types::{Code, TimeStamp};
 
 use crate::{
-    convert_txn,
-    placement::{Placement, PlacementError},
+    kv::txn::convert_txn,
+    scheduler_client::{SchedulerClient, SchedulerError},
 };
 
 /// How long a connection to the detector may take.
@@ -41,7 +41,7 @@ pub(crate) struct DeadlockDetector {
 
 struct Inside {
     storage: Storage,
-    placement: Placement,
+    placement: SchedulerClient,
     clock: Arc<dyn Clock>,
     graph: Mutex<Deadlocks>,
     /// The way to the detector that was asked last, if that is another store.
@@ -51,7 +51,7 @@ struct Inside {
 impl DeadlockDetector {
     pub(crate) fn new(
         storage: Storage,
-        placement: Placement,
+        placement: SchedulerClient,
         clock: Arc<dyn Clock>,
     ) -> DeadlockDetector {
         let (graph, channel) = (Mutex::default(), Mutex::default());
@@ -110,7 +110,7 @@ impl DeadlockDetector {
     }
 
     /// Waits for a circle, at the store that leads the first region.
-    async fn ask(&self, edge: &WaitFor) -> Result<Circle, PlacementError> {
+    async fn ask(&self, edge: &WaitFor) -> Result<Circle, SchedulerError> {
         let channel = self.connect().await?;
         let entry = convert_txn::wait_to_proto(edge);
         let tp = DeadlockRequestType::Detect.into();
@@ -126,18 +126,18 @@ impl DeadlockDetector {
             }
             Some(Err(status)) => Err(status.into()),
             None => {
-                Err(PlacementError::new(Code::SchedulerUnreachable, "the detector has stopped"))
+                Err(SchedulerError::new(Code::SchedulerUnreachable, "the detector has stopped"))
             }
         }
     }
 
-    async fn connect(&self) -> Result<Channel, PlacementError> {
+    async fn connect(&self) -> Result<Channel, SchedulerError> {
         let Inside { placement, .. } = &*self.inside;
         let cached = self.channel().clone();
         if let Some(channel) = cached {
             return Ok(channel);
         }
-        let unreachable = |reason: String| PlacementError::new(Code::SchedulerUnreachable, reason);
+        let unreachable = |reason: String| SchedulerError::new(Code::SchedulerUnreachable, reason);
         let leader = placement.first_leader().await?;
         let leader = leader.ok_or_else(|| unreachable("nobody leads the first region".into()))?;
         let address = placement.store_address(leader).await?;

@@ -2,22 +2,18 @@
 
 use std::time::Duration;
 
+use rpc::{net::listen, process::Process, timer};
 use storage::{Storage, VersionCollection};
 use types::{ApiMode, TimeStamp};
 
-use crate::{
-    listen,
-    placement::{Placement, PlacementError},
-    server::Process,
-    timer,
-};
+use crate::scheduler_client::{SchedulerClient, SchedulerError};
 
 /// Asks for the safe point every `interval`, and removes what nobody needs under it. Ends when the process drains.
 ///
 /// A pass that fails goes on with the next question, and so do regions that came to this store after their turn.
 pub(crate) async fn run(
     storage: Storage,
-    placement: Placement,
+    placement: SchedulerClient,
     interval: Duration,
     process: Process,
 ) {
@@ -74,8 +70,8 @@ pub(crate) async fn run(
 /// A store whose regions came from others may not know that they hold transactional data.
 pub(crate) async fn learn_key_mode(
     storage: &Storage,
-    placement: &Placement,
-) -> Result<(), PlacementError> {
+    placement: &SchedulerClient,
+) -> Result<(), SchedulerError> {
     if storage.ident().api == ApiMode::V1
         && storage.key_mode().is_none()
         && let Some(held) = placement.cluster_state().await?.key_mode

@@ -12,7 +12,8 @@ use runtime::Clock;
 use storage::Storage;
 use tokio::runtime::Handle;
 
-use crate::{placement::Placement, version_gc::learn_key_mode};
+use super::mvcc_gc::learn_key_mode;
+use crate::scheduler_client::SchedulerClient;
 
 /// After a look nobody looks for so many times as long: with a million locks it takes a while, and must not take a processor.
 const REST: u32 = 9;
@@ -21,7 +22,7 @@ const REST: u32 = 9;
 #[derive(Clone, Debug)]
 pub(crate) struct Resolver {
     storage: Storage,
-    placement: Placement,
+    placement: SchedulerClient,
     runtime: Handle,
     clock: Arc<dyn Clock>,
     is_busy: Arc<AtomicBool>,
@@ -29,7 +30,11 @@ pub(crate) struct Resolver {
 
 impl Resolver {
     /// Must be called on a tokio runtime, on which it will look.
-    pub(crate) fn new(storage: Storage, placement: Placement, clock: Arc<dyn Clock>) -> Resolver {
+    pub(crate) fn new(
+        storage: Storage,
+        placement: SchedulerClient,
+        clock: Arc<dyn Clock>,
+    ) -> Resolver {
         let (runtime, is_busy) = (Handle::current(), Arc::default());
         Resolver { storage, placement, runtime, clock, is_busy }
     }

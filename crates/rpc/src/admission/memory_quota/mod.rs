@@ -5,9 +5,9 @@
 //! waits until there is, and begins anew. Small answers are not counted: there would be more to do for them than for a get.
 
 mod budget;
-mod leaving;
 mod requests;
 mod resident;
+mod responses;
 
 use std::{
     collections::BTreeMap,
@@ -15,16 +15,17 @@ use std::{
     time::Duration,
 };
 
+use budget::Budget;
+use responses::Leaving;
 use storage::Error;
 use tokio::{sync::oneshot, time::timeout};
 use types::{Bytes, RegionError, limits};
 
-use budget::Budget;
-use leaving::Leaving;
-pub(crate) use leaving::{Connection, Watched};
-pub(crate) use requests::entering;
-pub(crate) use resident::has_room_for_regions;
+pub use requests::entering;
+pub use resident::has_room_for_regions;
 pub use resident::{limit_resident, resident_bytes};
+pub use responses::Connection;
+pub(crate) use responses::Watched;
 
 /// Answers of fewer bytes are not counted.
 const SMALL: usize = 16 << 10;
@@ -34,7 +35,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// The bound. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct MemoryQuota(Arc<Mutex<Shared>>);
+pub struct MemoryQuota(Arc<Mutex<Shared>>);
 
 #[derive(Debug)]
 struct Shared {
@@ -60,7 +61,7 @@ impl Shared {
 
 /// What one answer holds. Given back when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub struct Held {
     quota: MemoryQuota,
     bytes: usize,
     /// Where it will leave.
@@ -68,13 +69,14 @@ pub(crate) struct Held {
 }
 
 impl MemoryQuota {
-    pub(crate) fn new(bytes_max: usize) -> MemoryQuota {
+    /// Creates a quota of the given size in bytes.
+    pub fn new(bytes_max: usize) -> MemoryQuota {
         let (budget, waiting) = (Budget::new(bytes_max), BTreeMap::new());
         MemoryQuota(Arc::new(Mutex::new(Shared { budget, waiting, connections: Vec::new() })))
     }
 
     /// For an answer that holds nothing yet.
-    pub(crate) fn begin(&self) -> Held {
+    pub fn begin(&self) -> Held {
         self.holding(0)
     }
 
@@ -83,7 +85,7 @@ impl MemoryQuota {
     }
 
     /// Bytes that all answers hold.
-    pub(crate) fn held(&self) -> usize {
+    pub fn held(&self) -> usize {
         self.shared().budget.held()
     }
 
@@ -92,7 +94,7 @@ impl MemoryQuota {
     ///
     /// # Errors
     /// There never will be.
-    pub(crate) async fn wait(&self, bytes: usize) -> Result<Held, Error> {
+    pub async fn wait(&self, bytes: usize) -> Result<Held, Error> {
         let bytes_max = self.shared().budget.max();
         match bytes <= bytes_max {
             true => Ok(self.reserve(bytes.saturating_mul(2), self).await),
@@ -112,7 +114,7 @@ impl MemoryQuota {
             let (tell, turn) = oneshot::channel();
             let id = shared.budget.wait(bytes);
             shared.waiting.insert(id, tell);
-            (turn, Place { quota: self, id: Some(id) })
+            (turn, QueueSlot { quota: self, id: Some(id) })
         };
         // Room that is granted to a cancelled request is dropped with the channel, which gives it back.
         let mut held = loop {
@@ -128,12 +130,12 @@ impl MemoryQuota {
 
     /// Has `data`, which are ready to leave, counted until they have left. An answer that is there is not thrown away: there may
     /// be less room than it takes.
-    pub(crate) fn count(&self, data: Bytes) -> Bytes {
+    pub fn count(&self, data: Bytes) -> Bytes {
         if data.len() <= SMALL { data } else { self.begin().keep(data) }
     }
 
     /// Holds a value that was read, until it is dropped. `None`: there is no room for it now.
-    pub(crate) fn hold(&self, value: Bytes) -> Option<Bytes> {
+    pub fn hold(&self, value: Bytes) -> Option<Bytes> {
         if value.len() <= SMALL {
             return Some(value);
         }
@@ -173,13 +175,13 @@ impl MemoryQuota {
 }
 
 /// A place in the queue.
-struct Place<'a> {
+struct QueueSlot<'a> {
     quota: &'a MemoryQuota,
     /// `None`: the room has been granted.
     id: Option<u64>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         let Some(id) = self.id else { return };
         let mut shared = self.quota.shared();
@@ -191,7 +193,7 @@ impl Drop for Place<'_> {
 
 impl Held {
     /// From now on the answer has `bytes` in all, or more if it had more. Returns whether there is room.
-    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
+    pub fn grow(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes.max(SMALL) {
             return true;
         }
@@ -206,7 +208,7 @@ impl Held {
     }
 
     /// Holds `data`, and nothing else, until they are dropped. It may be more than was held before.
-    pub(crate) fn keep(mut self, data: Bytes) -> Bytes {
+    pub fn keep(mut self, data: Bytes) -> Bytes {
         let bytes = if data.len() <= SMALL { 0 } else { data.len() };
         self.quota.shared().budget.take(bytes);
         self.give_back();
@@ -218,12 +220,12 @@ impl Held {
     }
 
     /// Bytes that are held.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Has all that is held given back when `data` are dropped, which are a part of the answer.
-    pub(crate) fn keep_with(self, data: Bytes) -> Bytes {
+    pub fn keep_with(self, data: Bytes) -> Bytes {
         if self.bytes == 0 { data } else { self.until_gone(data) }
     }
 
@@ -269,7 +271,7 @@ impl AsRef<[u8]> for Kept {
 
 /// The memory of an answer that is being made. Clones are the same.
 #[derive(Clone, Debug)]
-pub(crate) struct Growth(Arc<Mutex<Growing>>);
+pub struct Growth(Arc<Mutex<Growing>>);
 
 #[derive(Debug)]
 struct Growing {
@@ -280,12 +282,12 @@ struct Growing {
 
 impl Growth {
     /// An answer that begins with what is held.
-    pub(crate) fn new(held: Held) -> Growth {
+    pub fn new(held: Held) -> Growth {
         Growth(Arc::new(Mutex::new(Growing { held, lacks: None })))
     }
 
     /// The answer has `bytes` in all. Returns whether there is room; else it is to be given up.
-    pub(crate) fn grow(&self, bytes: usize) -> bool {
+    pub fn grow(&self, bytes: usize) -> bool {
         let mut growing = self.growing();
         let has_room = growing.held.grow(bytes);
         growing.lacks = (!has_room).then_some(bytes);
@@ -293,18 +295,18 @@ impl Growth {
     }
 
     /// [`grow`](Growth::grow), for a meter.
-    pub(crate) fn room(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
+    pub fn room(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
         let growth = self.clone();
         move |bytes| growth.grow(bytes)
     }
 
     /// Bytes for which there was no room.
-    pub(crate) fn lacks(&self) -> Option<usize> {
+    pub fn lacks(&self) -> Option<usize> {
         self.growing().lacks
     }
 
     /// What is held, for an answer that is complete.
-    pub(crate) fn end(&self) -> Held {
+    pub fn end(&self) -> Held {
         let mut growing = self.growing();
         let nothing = growing.held.quota.begin();
         std::mem::replace(&mut growing.held, nothing)
@@ -323,7 +325,7 @@ fn too_large(bytes_max: usize) -> Error {
 }
 
 /// What is said to a request that has waited in vain.
-pub(crate) fn busy() -> Error {
+pub fn busy() -> Error {
     let reason = "other answers hold all memory that there is for them".to_owned();
     RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
 }

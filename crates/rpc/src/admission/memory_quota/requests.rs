@@ -15,7 +15,7 @@ use super::{Connection, MemoryQuota, resident};
 
 /// Has requests wait for their part of `bytes_max`, and for as much again in decoded form. Unary calls that wait may take
 /// `backlog_bytes`.
-pub(crate) fn entering(bytes_max: usize, backlog_bytes: usize, answers: MemoryQuota) -> Entering {
+pub fn entering(bytes_max: usize, backlog_bytes: usize, answers: MemoryQuota) -> Entering {
     let quotas = Arc::new(Quotas::new(bytes_max, answers));
     let backlog = Backlog::new(backlog_bytes, limits::GRPC_REQUEST_WINDOW_BYTES as usize);
     Entering::counted(backlog, move |need| Arc::clone(&quotas).room(need))

@@ -5,7 +5,7 @@
 
 use std::{sync::OnceLock, time::Duration};
 
-use crate::config::ByteSize;
+use config::ByteSize;
 
 /// What the largest request and a merge of large values take together.
 const HEADROOM: ByteSize = ByteSize::mib(96);
@@ -38,7 +38,7 @@ pub fn resident_bytes() -> Option<u64> {
 }
 
 /// Whether the process has memory for `count` more regions. Unlike a request they keep it, so headroom has to stay.
-pub(crate) fn has_room_for_regions(count: usize) -> bool {
+pub fn has_room_for_regions(count: usize) -> bool {
     let known = LIMIT.get().zip(resident_bytes());
     known.is_none_or(|(limit, taken)| regions_fit(count, taken, *limit))
 }

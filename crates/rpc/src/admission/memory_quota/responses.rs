@@ -32,7 +32,7 @@ tokio::task_local! {
 
 /// What waits to leave on a connection.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     began: Instant,
     /// When the client last took something, or had nothing to take, in milliseconds since then.
     moved_ms: AtomicU64,
@@ -46,7 +46,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new() -> Arc<Connection> {
+    /// Creates the accounting for one connection.
+    pub fn new() -> Arc<Connection> {
         Arc::new(Connection {
             began: Instant::now(),
             moved_ms: AtomicU64::new(0),
@@ -68,7 +69,7 @@ impl Connection {
     }
 
     /// Serves it, until that is over or its memory is needed: then `None`.
-    pub(crate) async fn serve<F: Future>(self: Arc<Self>, served: F) -> Option<F::Output> {
+    pub async fn serve<F: Future>(self: Arc<Self>, served: F) -> Option<F::Output> {
         let own = Arc::clone(&self);
         let served = async move {
             tokio::select! {
@@ -121,8 +122,8 @@ impl Drop for Leaving {
 /// The socket of a connection, which notes when the client takes something.
 #[derive(Debug)]
 pub(crate) struct Watched<S> {
-    pub(crate) stream: S,
-    pub(crate) connection: Arc<Connection>,
+    pub stream: S,
+    pub connection: Arc<Connection>,
 }
 
 impl<S: Unpin> Watched<S> {

@@ -4,12 +4,12 @@
 //! The owner is stored as a second barrier, the *owner record*, which has the largest timestamp and so holds nothing back. This
 //! needs no new log format, and schedulers of older versions replicate and expire the record like any other barrier.
 
+use rpc::{auth::Role, net::acceptor::Caller};
 use scheduler::{Answer, Error, Now, Scheduler, ServiceSafePoint};
 use tonic::{Request, Status};
 use types::{Code, TimeStamp, limits::SERVICE_ID_BYTES_MAX};
 
 use super::PdService;
-use crate::{entrance::Caller, rights::Role};
 
 /// The service name under which older clients move the txn safe point.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";

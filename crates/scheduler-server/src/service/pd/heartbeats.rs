@@ -17,7 +17,8 @@ use futures_util::{
     FutureExt, StreamExt,
     future::{BoxFuture, ready},
 };
-use proto::{pdpb, pdpb::RegionHeartbeatResponse as Said};
+use proto::pdpb::{self, RegionHeartbeatResponse as Said};
+use rpc::convert;
 use scheduler::{Answer, Error, LogPosition, Order, Scheduler, SchedulerHandle};
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,7 +29,6 @@ use types::{
 };
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
-use crate::convert;
 
 /// One thing that is said on a stream; an error ends it.
 type Item = Result<Said, Status>;

@@ -7,11 +7,12 @@ use std::{
 
 use client::dial;
 use proto::pdpb::{self, pd_client::PdClient};
+use rpc::TIKV_VERSION;
 use tokio::time::timeout;
 use tonic::{Status, transport::Channel};
 
 use super::{PdService, status};
-use crate::{TIKV_VERSION, members::DIAL_TIMEOUT};
+use crate::members::DIAL_TIMEOUT;
 
 /// How long a leader may take to say that it leads.
 const ANSWER_MAX: Duration = Duration::from_millis(500);

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use config::Address;
 use proto::{metapb, pdpb};
-use scheduler::{Error, Now, RegionInfo, Scheduler, Store, StoreInfo, StoreState, StoreStats};
+use rpc::convert;
+use scheduler::{Error, Now, RegionInfo, Scheduler, StoreInfo, StoreState, StoreStats};
 use tonic::Status;
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
-
-use crate::{config::Address, convert};
 
 /// Regions by key, by the key before, and by id, each region once.
 pub(super) fn query_regions(
@@ -188,22 +188,6 @@ pub(super) fn scattered(request: &pdpb::ScatterRegionRequest) -> Vec<RegionId> {
         several => several,
     };
     ids.iter().map(|id| RegionId(*id)).collect()
-}
-
-/// What a store says of itself.
-pub(crate) fn store_from_proto(store: metapb::Store) -> Store {
-    Store {
-        id: StoreId(store.id),
-        address: store.address,
-        state: u8::try_from(store.state).ok().and_then(StoreState::from_byte).unwrap_or_default(),
-        labels: store.labels.into_iter().map(|label| (label.key, label.value)).collect(),
-        version: store.version,
-        git_hash: store.git_hash,
-        peer_address: store.peer_address,
-        status_address: store.status_address,
-        deploy_path: store.deploy_path,
-        start_timestamp: store.start_timestamp,
-    }
 }
 
 pub(super) fn store_to_proto(info: StoreInfo) -> metapb::Store {

@@ -15,7 +15,13 @@ mod splits;
 use std::{iter, sync::Arc};
 
 use futures_util::{StreamExt, stream};
+use heartbeats::Streams;
+use messages::{query_regions, region_response, timestamp_to_proto};
 use proto::pdpb;
+use rpc::{
+    net::listen::{self, Phase},
+    process::Process,
+};
 use scheduler::{ClusterConfig, Error, Now, RegionInfo, Scheduler, SchedulerHandle};
 use tls::Security;
 use tokio::sync::watch;
@@ -23,16 +29,9 @@ use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::ClusterId;
 
 pub(crate) use barriers::is_owner_record;
-use heartbeats::Streams;
 pub(crate) use lookups::ALLOW_FOLLOWER;
 pub(crate) use members::Member;
-pub(crate) use messages::{check_address, store_from_proto};
-use messages::{query_regions, region_response, timestamp_to_proto};
-
-use crate::{
-    listen::{self, Phase},
-    server::Process,
-};
+pub(crate) use messages::check_address;
 
 /// The service of a scheduler.
 #[derive(Clone, Debug)]
@@ -54,7 +53,7 @@ type Answer<T> = Result<Response<T>, Status>;
 pub(crate) fn status(error: Error) -> Status {
     match error.class() {
         types::ErrorClass::Fatal => {
-            Status::unavailable(crate::errors::with_remedy(&error.to_string(), error.code()))
+            Status::unavailable(rpc::convert::with_remedy(&error.to_string(), error.code()))
         }
         // Clients look for the text, and then for the leader.
         types::ErrorClass::Reroute => Status::unavailable(error.to_string()),
@@ -110,10 +109,7 @@ impl PdService {
 
     /// A header for a request to this service from inside the process.
     pub(crate) fn request_header(&self) -> Option<pdpb::RequestHeader> {
-        Some(pdpb::RequestHeader {
-            cluster_id: self.cluster_id.0,
-            ..pdpb::RequestHeader::default()
-        })
+        Some(pdpb::RequestHeader { cluster_id: self.cluster_id.0, ..Default::default() })
     }
 
     /// The requests of a stream, until the process drains.

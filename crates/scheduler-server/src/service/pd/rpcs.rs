@@ -4,7 +4,11 @@
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
-use proto::{metapb, pdpb, pdpb::pd_server::Pd};
+use proto::{
+    metapb,
+    pdpb::{self, pd_server::Pd},
+};
+use rpc::{TIKV_VERSION, convert};
 use scheduler::{ClusterConfig, Error, Scheduler, StoreFilter};
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
@@ -14,12 +18,12 @@ use super::{
     barriers::caller_of,
     messages::{
         batch_scan_regions, check_address, cover, leader_to_proto, node_state, operator_to_proto,
-        region_to_proto, scattered, stats_from_proto, stats_to_proto, store_from_proto,
-        store_to_proto, timestamp_to_proto,
+        region_to_proto, scattered, stats_from_proto, stats_to_proto, store_to_proto,
+        timestamp_to_proto,
     },
     status,
 };
-use crate::{TIKV_VERSION, convert, service::urls};
+use crate::service::urls;
 
 /// How long clients wait for an election when they ask for the members. client-go gives up after 3 s.
 const LEADERLESS_MAX: Duration = Duration::from_millis(2500);
@@ -89,7 +93,8 @@ impl Pd for PdService {
             return Err(Status::unknown("invalid request: the store is missing"));
         };
         check_address(&store)?;
-        let (store, regions) = (store_from_proto(store), request.region.map(convert::region));
+        let (store, regions) =
+            (convert::store_from_proto(store), request.region.map(convert::region));
         let regions: Vec<_> = regions.into_iter().collect();
         let config = self.first_config();
         let begun = self.scheduler.run(move |scheduler, _| {
@@ -133,7 +138,7 @@ impl Pd for PdService {
             return Err(Status::unknown("invalid put store request: the store is missing"));
         };
         check_address(&store)?;
-        let store = store_from_proto(store);
+        let store = convert::store_from_proto(store);
         let header = self
             .header_of(self.scheduler.run(move |scheduler, _| scheduler.put_store(store)).await)?;
         Ok(Response::new(pdpb::PutStoreResponse { header, ..pdpb::PutStoreResponse::default() }))

@@ -6,12 +6,12 @@ use std::{
 };
 
 use proto::pdpb;
+use rpc::{convert, net::acceptor::Caller};
 use scheduler::{Change, Error, LogPosition, Scheduler};
 use tonic::{Request, Status};
 use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
 
 use super::{PdService, barriers::caller_of, messages::split_ids_to_proto};
-use crate::{convert, entrance::Caller};
 
 /// How often it is looked whether regions were split, at most, whatever a client asks for.
 const LOOKS_MAX: u64 = 30;

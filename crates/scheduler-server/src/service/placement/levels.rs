@@ -4,7 +4,8 @@ use proto::internal;
 use tonic::Status;
 use types::FeatureLevel;
 
-use super::{pd::status, placement::PlacementService};
+use super::PlacementService;
+use crate::service::pd::status;
 
 impl PlacementService {
     pub(super) async fn on_get_levels(

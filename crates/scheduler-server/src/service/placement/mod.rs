@@ -1,16 +1,20 @@
 //! `tinykv.internal.Placement`: what our own stores and clients ask beyond PD's calls. What is longer than a question and its
-//! answer lies beside: `place.rs`, `levels.rs`.
+//! answer lies beside: `registration.rs`, `levels.rs`.
+
+mod levels;
+mod registration;
 
 use proto::internal::{
     self, GetClusterStateRequest, GetClusterStateResponse, LatchKeyModeRequest,
     LatchKeyModeResponse, ReportSeenRequest, ReportSeenResponse, placement_server::Placement,
 };
+use rpc::convert;
 use scheduler::{Error, SchedulerHandle};
 use tonic::{Request, Response, Status};
 use types::{ApiMode, FeatureLevel, StoreId};
 
 use super::pd::{PdService, status};
-use crate::{convert, members::Own};
+use crate::members::Own;
 
 /// The service of a scheduler.
 #[derive(Clone, Debug)]

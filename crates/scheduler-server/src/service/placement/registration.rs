@@ -3,17 +3,15 @@
 
 use client::dial;
 use proto::internal::{self, WhoIsThereRequest, presence_client::PresenceClient};
+use rpc::convert;
 use scheduler::{Error, Found, Joined, Joining, There};
 use tls::Security;
 use tokio::time::timeout;
 use tonic::{Response, Status};
 use types::{FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
 
-use super::{
-    pd::{check_address, status, store_from_proto},
-    placement::{PlacementService, known_api_mode},
-};
-use crate::convert;
+use super::{PlacementService, known_api_mode};
+use crate::service::pd::{check_address, status};
 
 /// What the address of a store begins with that has no socket.
 const EMBEDDED: &str = "embedded-store-";
@@ -35,7 +33,7 @@ impl PlacementService {
                 return Err(status(Error::ApiModeMismatch { cluster, request }));
             }
         }
-        let store = store_from_proto(store);
+        let store = convert::store_from_proto(store);
         let found = self.call_back(store.id, &store.address, request.start).await?;
         if let There::Nobody(why) = &found.there {
             let (store, address) = (store.id, &store.address);

@@ -279,7 +279,7 @@ mod tests {
             reason: ConflictReason::Optimistic,
         });
         assert!(conflict.retryable.contains("write conflict") && conflict.conflict.is_some());
-        let large = crate::errors::text(&storage::Error::KeyTooLarge { size: 9000 });
+        let large = crate::kv::errors::text(&storage::Error::KeyTooLarge { size: 9000 });
         assert!(large.contains("KeyTooLarge"), "{large}");
     }
 }

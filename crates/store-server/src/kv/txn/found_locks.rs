@@ -4,11 +4,13 @@ use std::{future::Future, time::Duration};
 
 use prost::Message as _;
 use proto::kvrpcpb::LockInfo;
+use rpc::admission::memory_quota::Held;
 use storage::Error;
 use txn::Lock;
 use types::{Bytes, KeyRange};
 
-use crate::{convert_txn::found_lock, memory_quota::Held, reads::Reads};
+use super::convert_txn::found_lock;
+use crate::kv::reads::Reads;
 
 /// Some locks, and where to go on.
 type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
@@ -18,7 +20,7 @@ type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
 ///
 /// # Errors
 /// Those of `look`; there was no room in `time_max`, or there never will be.
-pub(super) async fn list<F>(
+pub(crate) async fn list<F>(
     reads: &Reads,
     time_max: Duration,
     range: KeyRange,
@@ -94,7 +96,7 @@ mod tests {
     use types::{TimeStamp, limits};
 
     use super::*;
-    use crate::memory_quota::MemoryQuota;
+    use rpc::admission::memory_quota::MemoryQuota;
 
     /// So many pages of locks; each takes a quarter of a mebibyte.
     fn pages(count: usize) -> impl FnMut(KeyRange, usize) -> Ready<Result<Page, Error>> {

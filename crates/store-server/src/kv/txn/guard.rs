@@ -4,7 +4,7 @@
 //! primary key and the outcome. A caller that may only read, or is limited to a prefix, gets no such trust:
 //!
 //! - The current time comes from the scheduler.
-//! - A lock is committed or rolled back only as its primary has decided. The store asks the primary (`txn_status.rs`).
+//! - A lock is committed or rolled back only as its primary has decided. The store asks the primary (`kv/txn/status.rs`).
 //! - A missing primary is rolled back only if an expired lock names it.
 //! - The store recovers an expired async-commit transaction itself. Until then the caller sees an ordinary live lock.
 //!
@@ -23,6 +23,10 @@ use proto::kvrpcpb::{
     self, Action, CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
     CheckTxnStatusResponse, CleanupRequest, CleanupResponse, LockInfo,
 };
+use rpc::{
+    auth::{Limits, Primary, Space},
+    convert::context,
+};
 use storage::Timestamps;
 use txn::{
     Key, KeyError, Lock, Reader, TxnRecord,
@@ -31,16 +35,12 @@ use txn::{
 use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY_BYTES_MAX};
 
 use super::{
-    kv::{KvService, STEPS_OF_GET},
-    txn::ENDED_AT_ONCE,
-    txn_peers::Failure,
-    txn_status::{Status, is_pessimistic},
-};
-use crate::{
-    convert::context,
+    ENDED_AT_ONCE,
     convert_txn::found_lock,
-    rights::{Limits, Primary, Space},
+    peers::Failure,
+    status::{Status, is_pessimistic},
 };
+use crate::kv::{KvService, STEPS_OF_GET};
 
 /// For how long the store extrapolates the last timestamp that it fetched from the scheduler.
 const EXTRAPOLATE_FOR: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ const CREATED_LOCKS_MAX: usize = 1 << 17;
 
 /// The state that the checks share across the requests of one store.
 #[derive(Debug, Default)]
-pub(super) struct GuardState {
+pub(crate) struct GuardState {
     /// The last timestamp fetched from the scheduler, and the monotonic time of its arrival.
     fetched: Mutex<(TimeStamp, Duration)>,
     created: Mutex<CreatedLocks>,
@@ -114,7 +114,7 @@ impl KvService {
     ///
     /// A read raises `max_ts`, and async-commit and one-phase transactions commit above `max_ts`. A read in the future would
     /// therefore hide other clients' commits until then.
-    pub(super) async fn check_issued(&self, ts: TimeStamp) -> Result<(), KeyError> {
+    pub(crate) async fn check_issued(&self, ts: TimeStamp) -> Result<(), KeyError> {
         if self.limits().is_none() || ts == TimeStamp::MAX {
             return Ok(());
         }
@@ -138,7 +138,7 @@ impl KvService {
     }
 
     /// Admits a prewrite or a pessimistic lock request, unless it would modify the lock of a transaction that is not confined.
-    pub(super) async fn admit_locks(
+    pub(crate) async fn admit_locks(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -153,7 +153,7 @@ impl KvService {
     }
 
     /// Fails if one of `keys` holds a lock of the transaction `start_ts` and the caller is not trusted with that transaction.
-    pub(super) async fn require_own(
+    pub(crate) async fn require_own(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -169,7 +169,7 @@ impl KvService {
     }
 
     /// Admits a commit at `commit_ts`, or a rollback if that is zero.
-    pub(super) async fn admit_ending(
+    pub(crate) async fn admit_ending(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -186,7 +186,7 @@ impl KvService {
     }
 
     /// Executes a ResolveLock request. An empty key list means the whole region.
-    pub(super) async fn guarded_resolve(
+    pub(crate) async fn guarded_resolve(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -198,7 +198,7 @@ impl KvService {
     }
 
     /// Executes a PessimisticRollback request. An empty key list means the whole region.
-    pub(super) async fn guarded_unlock(
+    pub(crate) async fn guarded_unlock(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -378,7 +378,7 @@ impl KvService {
     }
 
     /// Answers a CheckTxnStatus request. `None` means that the request may be executed as sent.
-    pub(super) async fn guard_status(
+    pub(crate) async fn guard_status(
         &self,
         limits: &Limits,
         request: &CheckTxnStatusRequest,
@@ -454,7 +454,7 @@ impl KvService {
     }
 
     /// Answers a Cleanup request. `None` means that the request may be executed as sent.
-    pub(super) async fn guard_cleanup(
+    pub(crate) async fn guard_cleanup(
         &self,
         limits: &Limits,
         request: &CleanupRequest,
@@ -475,7 +475,7 @@ impl KvService {
     }
 
     /// Answers a CheckSecondaryLocks request. `None` means that the request may be executed as sent.
-    pub(super) async fn guard_secondaries(
+    pub(crate) async fn guard_secondaries(
         &self,
         limits: &Limits,
         request: &CheckSecondaryLocksRequest,

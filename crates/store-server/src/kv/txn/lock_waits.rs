@@ -6,13 +6,14 @@ use storage::{Pending, Waiting};
 use txn::{KeyError, LockInfo, WaitFor};
 use types::{Bytes, TimeStamp};
 
-use super::{kv::KvService, txn_status::Status};
+use super::status::Status;
+use crate::kv::KvService;
 
 /// One pessimistic lock request that may have to wait.
-pub(super) struct LockWaiter<'a> {
-    pub(super) kv: &'a KvService,
+pub(crate) struct LockWaiter<'a> {
+    pub(crate) kv: &'a KvService,
     /// The request's resource group tag, which a deadlock error reports in its wait chain.
-    pub(super) tag: Bytes,
+    pub(crate) tag: Bytes,
 }
 
 impl Waiting for LockWaiter<'_> {

@@ -1,10 +1,18 @@
-//! Transactional requests: one async function per RPC, as in `kv.rs`.
+//! Transactional requests: one async function per RPC, as in `kv/mod.rs`.
 //!
 //! What a command decides is in `txn::commands`, how it comes about in `storage`'s executor. Here requests are turned
 //! into commands and results into answers. A key error about a whole request is an answer's `error`, and, where an
 //! answer has pairs, a pair as well: client-rust looks only there.
 //!
-//! Requests of callers that may only read, or are limited to a prefix, pass through `txn_guard.rs` first.
+//! Requests of callers that may only read, or are limited to a prefix, pass through `kv/txn/guard.rs` first.
+
+pub(crate) mod convert_txn;
+mod found_locks;
+pub(crate) mod guard;
+mod lock_waits;
+mod mvcc;
+pub(crate) mod peers;
+mod status;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
@@ -19,6 +27,10 @@ use proto::kvrpcpb::{
     ResolveLockRequest, ResolveLockResponse, ScanLockRequest, ScanLockResponse, ScanRequest,
     ScanResponse, TxnHeartBeatRequest, TxnHeartBeatResponse,
 };
+use rpc::{
+    admission::memory_quota::Held,
+    convert::{self, context},
+};
 use runtime::aside;
 use storage::Wanted;
 use txn::{
@@ -32,17 +44,15 @@ use txn::{
 use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, limits};
 
 use super::{
-    found_locks,
-    kv::{KvService, STEPS_OF_GET, held_by},
-    lock_waits::LockWaiter,
-    txn_peers::Failure,
-};
-use crate::{
-    convert::{self, context},
-    convert_txn::{self, key_error, lock_to_proto, pair},
+    KvService, STEPS_OF_GET,
     errors::{Answer, KeyAnswer},
-    memory_quota::Held,
+    held_by,
     reads::{Allowed, turn_for},
+    txn::{
+        convert_txn::{key_error, lock_to_proto, pair},
+        lock_waits::LockWaiter,
+        peers::Failure,
+    },
 };
 
 /// What is answered to a commit of a key that was never prewritten.
@@ -55,7 +65,7 @@ pub(crate) enum OnMissing {
 }
 
 /// Locks that are ended at once when a request names no keys.
-pub(super) const ENDED_AT_ONCE: usize = 256;
+pub(crate) const ENDED_AT_ONCE: usize = 256;
 /// Locks that are listed from one snapshot, between which others get their turn.
 const LOCKS_LISTED_AT_ONCE: usize = 4096;
 /// Reads of more steps begin in the read pool.
@@ -177,7 +187,7 @@ impl KvService {
 
     /// Reads at `version`: here if that is short, else in the read pool. `read` may be called several times, each time anew. The
     /// inner error is about the state of a key. With the memory of what was read.
-    pub(super) async fn read_as_of<T: Send + 'static>(
+    pub(crate) async fn read_as_of<T: Send + 'static>(
         &self,
         context: Option<Context>,
         version: u64,
@@ -257,7 +267,7 @@ impl KvService {
         self.commit(request, OnMissing::Fail).await
     }
 
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         request: CommitRequest,
         on_missing: OnMissing,
@@ -325,7 +335,7 @@ impl KvService {
         self.check_txn_status(request, TtlRule::Tikv).await
     }
 
-    pub(super) async fn check_txn_status(
+    pub(crate) async fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
@@ -341,7 +351,7 @@ impl KvService {
     }
 
     /// Executes the request without verifying the caller's claims.
-    pub(super) async fn check_txn_status_as_sent(
+    pub(crate) async fn check_txn_status_as_sent(
         &self,
         request: CheckTxnStatusRequest,
         ttl_rule: TtlRule,
@@ -405,7 +415,7 @@ impl KvService {
     }
 
     /// Executes the request without verifying the caller's claims.
-    pub(super) async fn check_secondary_locks_as_sent(
+    pub(crate) async fn check_secondary_locks_as_sent(
         &self,
         request: CheckSecondaryLocksRequest,
     ) -> CheckSecondaryLocksResponse {
@@ -589,7 +599,7 @@ impl KvService {
     }
 
     /// Carries out a command and fills its answer into a response.
-    pub(super) async fn run<C: Command, A: KeyAnswer>(
+    pub(crate) async fn run<C: Command, A: KeyAnswer>(
         &self,
         context: &RequestContext,
         command: C,

@@ -7,11 +7,12 @@ use proto::kvrpcpb::{
     MvccInfo, MvccLock, MvccValue, MvccWrite, Op, PhysicalScanLockRequest,
     PhysicalScanLockResponse,
 };
+use rpc::convert::context;
 use txn::{LastChange, Lock, Write, WriteKind, mvcc};
 use types::{Bytes, KeyRange, TimeStamp};
 
-use super::{found_locks, kv::KvService};
-use crate::{convert::context, convert_txn::lock_kind, errors::Answer};
+use super::{convert_txn::lock_kind, found_locks};
+use crate::kv::{KvService, errors::Answer};
 
 /// Locks and records that are looked at before others get their turn.
 const LOOKED_AT_ONCE: usize = 4096;

@@ -18,16 +18,18 @@ use proto::{
     metapb,
     tikvpb::tikv_client::TikvClient,
 };
+use rpc::convert;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use txn::commands::{ResolveLocks, TtlRule};
 use types::{ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limits};
 
-use super::kv::KvService;
 use crate::{
-    convert,
-    errors::{Answer, KeyAnswer},
-    placement::PlacementError,
+    kv::{
+        KvService,
+        errors::{Answer, KeyAnswer},
+    },
+    scheduler_client::SchedulerError,
 };
 
 /// How long another store may take to respond.
@@ -42,7 +44,7 @@ const LOCKS_PER_PAGE: u32 = 1024;
 
 /// Why the store could not do what a client's request needs.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// A region error or an error of this store.
     Storage(Box<storage::Error>),
     /// An error about a key or a transaction.
@@ -51,18 +53,18 @@ pub(super) enum Failure {
 
 impl Failure {
     /// A temporary failure. Clients back off and retry.
-    pub(super) fn busy(cause: impl std::fmt::Display) -> Failure {
+    pub(crate) fn busy(cause: impl std::fmt::Display) -> Failure {
         let reason = format!("cannot verify the state of a transaction: {cause}");
         let busy = RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER };
         storage::Error::from(busy).into()
     }
 
     /// A final failure.
-    pub(super) fn abort(abort: String) -> Failure {
+    pub(crate) fn abort(abort: String) -> Failure {
         Failure::Key(Box::new(kvrpcpb::KeyError { abort, ..Default::default() }))
     }
 
-    pub(super) fn into_response<A: KeyAnswer>(self) -> A {
+    pub(crate) fn into_response<A: KeyAnswer>(self) -> A {
         match self {
             Failure::Storage(error) => A::failed(&error),
             Failure::Key(error) => {
@@ -82,13 +84,13 @@ impl From<storage::Error> for Failure {
 
 impl From<txn::KeyError> for Failure {
     fn from(error: txn::KeyError) -> Failure {
-        Failure::Key(Box::new(crate::convert_txn::key_error(error)))
+        Failure::Key(Box::new(crate::kv::txn::convert_txn::key_error(error)))
     }
 }
 
 /// The connections to other stores.
 #[derive(Debug, Default)]
-pub(super) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
+pub(crate) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
 
 impl Channels {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<StoreId, Channel>> {
@@ -99,7 +101,7 @@ impl Channels {
 type Remote<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
 /// A request that the leader of a region executes.
-pub(super) trait LeaderRequest: Sized + Send {
+pub(crate) trait LeaderRequest: Sized + Send {
     type Response: Answer + Send;
 
     fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response>;
@@ -150,7 +152,7 @@ impl LeaderRequest for ResolveLockRequest {
 impl KvService {
     /// Sends a request to the leader of the region that contains `keys[0]`. `keys` is sorted and not empty. `build` gets the
     /// leading keys that are in this region. Returns the response and the number of these keys.
-    pub(super) async fn ask_leader<Q: LeaderRequest>(
+    pub(crate) async fn ask_leader<Q: LeaderRequest>(
         &self,
         keys: &[Bytes],
         build: impl Fn(Context, &[Bytes]) -> Q,
@@ -183,7 +185,7 @@ impl KvService {
     ///
     /// Unreachable stores are skipped, because their regions have replicas on other stores. A lagging replica may report a lock
     /// that has been resolved since.
-    pub(super) async fn find_lock(
+    pub(crate) async fn find_lock(
         &self,
         start_ts: TimeStamp,
         is_wanted: impl Fn(&LockInfo) -> bool + Sync,
@@ -296,7 +298,7 @@ impl KvService {
         Err(format!("store {store} is unreachable: {cause}"))
     }
 
-    async fn channel_to(&self, store: StoreId) -> Result<Channel, PlacementError> {
+    async fn channel_to(&self, store: StoreId) -> Result<Channel, SchedulerError> {
         if let Some(channel) = self.channels().lock().get(&store) {
             return Ok(channel.clone());
         }

@@ -8,11 +8,12 @@ use proto::kvrpcpb::{
 };
 use types::{Bytes, TimeStamp};
 
-use super::{kv::KvService, txn_peers::Failure};
+use super::peers::Failure;
+use crate::kv::KvService;
 
 /// The state of a transaction at one key.
 #[derive(Clone, Debug)]
-pub(super) enum Status {
+pub(crate) enum Status {
     /// The transaction committed at this timestamp.
     Committed(TimeStamp),
     /// The transaction is rolled back. The action says whether this check did that.
@@ -29,7 +30,7 @@ pub(super) enum Status {
 
 impl Status {
     /// Whether the key has not been prewritten, so that the transaction is still undecided there.
-    pub(super) fn is_unwritten(&self) -> bool {
+    pub(crate) fn is_unwritten(&self) -> bool {
         match self {
             Status::Missing | Status::Released => true,
             Status::NotPrimary(lock) => is_pessimistic(lock),
@@ -38,7 +39,7 @@ impl Status {
     }
 
     /// Whether `lock`, a pessimistic lock of the transaction, is no longer in use, given this status of its primary.
-    pub(super) fn frees(&self, lock: &LockInfo, now: TimeStamp) -> bool {
+    pub(crate) fn frees(&self, lock: &LockInfo, now: TimeStamp) -> bool {
         match self {
             Status::Live { .. } => false,
             // The request for the primary lock may still be in flight.
@@ -48,7 +49,7 @@ impl Status {
     }
 }
 
-pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
+pub(crate) fn is_pessimistic(lock: &LockInfo) -> bool {
     lock.lock_type() == Op::PessimisticLock
 }
 
@@ -70,7 +71,7 @@ fn cautious(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnStatusR
 
 impl KvService {
     /// Reads the status at `key` without ending the transaction.
-    pub(super) async fn peek_status(
+    pub(crate) async fn peek_status(
         &self,
         key: &Bytes,
         start_ts: TimeStamp,
@@ -80,7 +81,7 @@ impl KvService {
 
     /// Returns the status at `primary`, and first ends the transaction if its primary lock has expired. A live transaction is
     /// pushed to commit after `reader_ts`, unless that is zero.
-    pub(super) async fn status_at(
+    pub(crate) async fn status_at(
         &self,
         primary: &Bytes,
         start_ts: TimeStamp,
@@ -101,7 +102,7 @@ impl KvService {
 
     /// Like [`status_at`](Self::status_at), for the transaction that holds `lock`. If `lock` is an expired prewrite lock, that
     /// proves that a missing primary is overdue, and the transaction is rolled back.
-    pub(super) async fn status_of(
+    pub(crate) async fn status_of(
         &self,
         lock: &LockInfo,
         reader_ts: TimeStamp,

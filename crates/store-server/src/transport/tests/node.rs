@@ -20,6 +20,13 @@ use raftstore::{
     snapshot::{Descriptor, Snapshots},
     state::ApplyState,
 };
+use rpc::{
+    admission::large_requests::Aside,
+    net::{
+        acceptor::{Acceptor, Access},
+        listen::{self, Phase, Protocol},
+    },
+};
 use runtime::{Fs, sim::SimFs};
 use tls::Security;
 use tokio::{
@@ -34,10 +41,7 @@ use types::{
 
 use super::messages::{OWN, peer, raft};
 use crate::{
-    aside::Aside,
-    entrance::{Access, Entrance},
-    listen::{self, Phase, Protocol},
-    placement::PlacementError,
+    scheduler_client::SchedulerError,
     transport::{Addresses, Counter, Options, StoreTransport, connect, wire},
 };
 
@@ -66,10 +70,10 @@ impl Directory {
 }
 
 impl Addresses for Directory {
-    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, PlacementError>> {
+    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>> {
         self.asked.fetch_add(1, Ordering::Relaxed);
         let found = self.addresses.lock().unwrap().get(&store).cloned();
-        let unknown = || PlacementError::new(Code::SchedulerUnreachable, "nobody knows");
+        let unknown = || SchedulerError::new(Code::SchedulerUnreachable, "nobody knows");
         Box::pin(std::future::ready(found.ok_or_else(unknown)))
     }
 }
@@ -139,7 +143,7 @@ impl Node {
         let (transport, service) =
             StoreTransport::new(cluster, store, level, 0, Arc::new(directory.clone()), options);
         let phase = watch::Sender::new(Phase::Running);
-        let entrance = Entrance::new(Access::default(), phase.subscribe(), Aside::default());
+        let entrance = Acceptor::new(Access::default(), phase.subscribe(), Aside::default());
         let served = tokio::spawn(listen::serve(listener, Protocol::Http2, service, entrance));
         let fs = SimFs::new();
         fs.create_dir_all(Path::new("/store")).unwrap();

@@ -1,6 +1,9 @@
 //! Round trips of all variants, and what is refused.
 
 use proptest::{collection::vec, option, prelude::*};
+use proto::internal::raft_message;
+use raft::{ConfState, EntryKind, RejectHint, Snapshot, SnapshotMeta};
+use types::limits;
 
 use super::*;
 use crate::transport::tests::messages::{append, heartbeat};

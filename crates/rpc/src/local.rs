@@ -1,0 +1,93 @@
+//! The interface through which a store calls a scheduler in the same process, without a socket.
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
+
+use futures_util::future::BoxFuture;
+use proto::{
+    internal::{self, placement_server::Placement},
+    pdpb::{self, pd_server::Pd},
+};
+use scheduler::SchedulerHandle;
+use tls::Security;
+use tonic::{Request, Status, codegen::BoxStream};
+use types::ClusterId;
+
+type HeartbeatHandler = dyn Fn(BoxStream<pdpb::RegionHeartbeatRequest>) -> BoxStream<pdpb::RegionHeartbeatResponse>
+    + Send
+    + Sync;
+
+/// The scheduler member of this process.
+pub struct LocalScheduler {
+    /// The member's cluster.
+    pub cluster_id: ClusterId,
+    /// The header for requests to the member.
+    pub header: Option<pdpb::RequestHeader>,
+    /// The member's state, which says whether it is the leader.
+    pub scheduler: SchedulerHandle,
+    /// The TLS setup for dialing other nodes.
+    pub security: Security,
+    /// The `pdpb.PD` service.
+    pub pd: Box<dyn DynPd>,
+    /// The `tinykv.internal.Placement` service.
+    pub internal: Box<dyn DynPlacement>,
+    /// Serves a stream of region heartbeats.
+    pub heartbeats: Box<HeartbeatHandler>,
+    /// Returns the addresses of the members.
+    pub addresses: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// The client that stores use while another member is the leader.
+    pub others: OnceLock<Arc<client::scheduler::Scheduler>>,
+}
+
+impl fmt::Debug for LocalScheduler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LocalScheduler({:?})", self.cluster_id)
+    }
+}
+
+/// Declares a dyn-compatible trait with some unary methods of a generated service trait.
+macro_rules! dyn_service {
+    ($name:ident for $service:ident in $package:ident; $($call:ident($request:ident) -> $response:ident,)*) => {
+        #[doc = concat!("The methods of [`", stringify!($service), "`] that a store calls.")]
+        pub trait $name: Send + Sync {$(
+            /// Calls the RPC of the same name.
+            fn $call(&self, request: $package::$request) -> BoxFuture<'_, Result<$package::$response, Status>>;
+        )*}
+
+        impl<T: $service> $name for T {$(
+            fn $call(&self, request: $package::$request) -> BoxFuture<'_, Result<$package::$response, Status>> {
+                Box::pin(async move { Ok($service::$call(self, Request::new(request)).await?.into_inner()) })
+            }
+        )*}
+    };
+}
+
+dyn_service! {
+    DynPd for Pd in pdpb;
+    is_bootstrapped(IsBootstrappedRequest) -> IsBootstrappedResponse,
+    alloc_id(AllocIdRequest) -> AllocIdResponse,
+    bootstrap(BootstrapRequest) -> BootstrapResponse,
+    put_store(PutStoreRequest) -> PutStoreResponse,
+    get_store(GetStoreRequest) -> GetStoreResponse,
+    get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse,
+    get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse,
+    get_region(GetRegionRequest) -> GetRegionResponse,
+    ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse,
+    report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse,
+    store_heartbeat(StoreHeartbeatRequest) -> StoreHeartbeatResponse,
+    report_min_resolved_ts(ReportMinResolvedTsRequest) -> ReportMinResolvedTsResponse,
+    get_min_ts(GetMinTsRequest) -> GetMinTsResponse,
+    get_gc_safe_point(GetGcSafePointRequest) -> GetGcSafePointResponse,
+}
+
+dyn_service! {
+    DynPlacement for Placement in internal;
+    get_cluster_state(GetClusterStateRequest) -> GetClusterStateResponse,
+    choose_api_mode(ChooseApiModeRequest) -> ChooseApiModeResponse,
+    latch_key_mode(LatchKeyModeRequest) -> LatchKeyModeResponse,
+    report_seen(ReportSeenRequest) -> ReportSeenResponse,
+    join(JoinRequest) -> JoinResponse,
+    stay(StayRequest) -> StayResponse,
+}

@@ -1,0 +1,8 @@
+//! Logs, metrics and health checks of a server process.
+
+pub mod certificates;
+pub mod health;
+mod log_file;
+pub mod logging;
+pub mod metrics;
+pub mod probes;

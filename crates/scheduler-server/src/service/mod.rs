@@ -1,0 +1,10 @@
+//! The gRPC services of a scheduler. [`mux`] routes a request to its service.
+
+pub(crate) mod etcd;
+pub(crate) mod keyspace;
+pub(crate) mod meta_storage;
+pub(crate) mod mux;
+pub(crate) mod pd;
+pub(crate) mod placement;
+pub(crate) mod regions_recovery;
+pub(crate) mod urls;

@@ -1,0 +1,147 @@
+//! Routes requests on a scheduler's port to its gRPC services or its HTTP API.
+
+use std::{
+    convert::Infallible,
+    future::ready,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures_util::future::Either;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use proto::{
+    etcdserverpb::{cluster_server::ClusterServer, kv_server::KvServer},
+    health::health_server::HealthServer,
+    internal::{
+        members_server::MembersServer, placement_server::PlacementServer,
+        regions_recovery_server::RegionsRecoveryServer,
+    },
+    keyspacepb::keyspace_server::KeyspaceServer,
+    meta_storagepb::meta_storage_server::MetaStorageServer,
+    pdpb::pd_server::PdServer,
+};
+use rpc::{
+    monitoring::{health::HealthService, probes},
+    net::mux::{
+        ResponseFuture, is_grpc, rename_service, serve_http, service_of, unimplemented_service,
+    },
+};
+use tokio::sync::SetOnce;
+use tonic::{Status, body::Body};
+use tower::Service;
+
+use super::{
+    etcd::EtcdService, keyspace::KeyspaceService, meta_storage::MetaStorageService, pd::PdService,
+    placement::PlacementService, regions_recovery::RegionsRecoveryService,
+};
+use crate::members::{Forward, MembersService, join::Newcomer};
+
+/// The services on a scheduler's port: gRPC by path, everything else is HTTP.
+#[derive(Clone, Debug)]
+pub(crate) struct SchedulerMux {
+    pub(crate) pd: PdServer<PdService>,
+    pub(crate) keyspace: KeyspaceServer<KeyspaceService>,
+    pub(crate) meta_storage: MetaStorageServer<MetaStorageService>,
+    pub(crate) etcd_kv: KvServer<EtcdService>,
+    pub(crate) etcd_cluster: ClusterServer<EtcdService>,
+    pub(crate) placement: PlacementServer<PlacementService>,
+    pub(crate) recovery: RegionsRecoveryServer<RegionsRecoveryService>,
+    pub(crate) members: MembersServer<MembersService>,
+    pub(crate) health: HealthServer<HealthService>,
+    pub(crate) http: axum::Router,
+    pub(crate) forward: Forward,
+}
+
+impl SchedulerMux {
+    /// What a client may ask the health of.
+    pub(crate) const SERVICES: &[&str] = &[
+        "pdpb.PD",
+        "schedulerpb.Scheduler",
+        "keyspacepb.Keyspace",
+        "meta_storagepb.MetaStorage",
+        "etcdserverpb.KV",
+        "etcdserverpb.Cluster",
+    ];
+
+    fn answer(&self, request: Request<Incoming>) -> ResponseFuture {
+        let passed_on =
+            if is_grpc(&request) { self.forward.call(request) } else { self.forward.http(request) };
+        match passed_on {
+            Ok(answer) => Either::Left(answer),
+            Err(own) => self.answer_here(own),
+        }
+    }
+
+    fn answer_here(&self, mut request: Request<Incoming>) -> ResponseFuture {
+        match service_of(&request) {
+            "pdpb.PD" => Either::Left(self.pd.clone().call(request)),
+            // The course's scheduler: the same messages under another name.
+            "schedulerpb.Scheduler" => {
+                rename_service(&mut request, "pdpb.PD");
+                Either::Left(self.pd.clone().call(request))
+            }
+            "keyspacepb.Keyspace" => Either::Left(self.keyspace.clone().call(request)),
+            "meta_storagepb.MetaStorage" => Either::Left(self.meta_storage.clone().call(request)),
+            "etcdserverpb.KV" => Either::Left(self.etcd_kv.clone().call(request)),
+            "etcdserverpb.Cluster" => Either::Left(self.etcd_cluster.clone().call(request)),
+            "tinykv.internal.Placement" => Either::Left(self.placement.clone().call(request)),
+            "tinykv.internal.RegionsRecovery" => Either::Left(self.recovery.clone().call(request)),
+            "tinykv.internal.Members" => Either::Left(self.members.clone().call(request)),
+            "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
+            _ if is_grpc(&request) => Either::Right(ready(Ok(unimplemented_service(&request)))),
+            _ => Either::Left(serve_http(self.http.clone(), request)),
+        }
+    }
+}
+
+/// A scheduler's port, also while the process waits to become a member of one: then it says so, and refuses everything
+/// else. Clones are the same.
+#[derive(Clone, Debug)]
+pub(crate) struct SchedulerGate(Arc<SchedulerServices>);
+
+#[derive(Debug)]
+struct SchedulerServices {
+    newcomer: MembersServer<Newcomer>,
+    services: SetOnce<SchedulerMux>,
+}
+
+impl SchedulerGate {
+    /// A port on which nothing is served yet.
+    pub(crate) fn new(newcomer: Newcomer) -> SchedulerGate {
+        let (newcomer, services) = (MembersServer::new(newcomer), SetOnce::new());
+        SchedulerGate(Arc::new(SchedulerServices { newcomer, services }))
+    }
+
+    /// Serves from now on.
+    pub(crate) fn open(&self, services: SchedulerMux) {
+        self.0.services.set(services).expect("a scheduler begins to serve once");
+    }
+}
+
+impl Service<Request<Incoming>> for SchedulerGate {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
+        if let Some(services) = self.0.services.get() {
+            return services.answer(request);
+        }
+        match service_of(&request) {
+            "tinykv.internal.Members" => Either::Left(self.0.newcomer.clone().call(request)),
+            // PD's words.
+            _ if is_grpc(&request) => {
+                let status = Status::unavailable("server not started");
+                Either::Right(ready(Ok(status.into_http())))
+            }
+            _ => {
+                Either::Left(serve_http(probes::starting("it waits for other schedulers"), request))
+            }
+        }
+    }
+}

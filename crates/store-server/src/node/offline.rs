@@ -1,0 +1,36 @@
+//! Reads the inventory of a stopped store from its directory, for recovery.
+
+use std::{path::Path, sync::Arc};
+
+use config::StartError;
+use engine::data_dir::{self, DataDir, Expected, LockedDir, Owner, Role};
+use raft_log::RaftLog;
+use runtime::{Fs, real::RealFs};
+use scheduler::{Store, recovery::Survivor};
+use types::Code;
+
+use super::disk;
+
+/// Reads what the store in the folder `dir` has. Its process must not run. Blocks.
+///
+/// # Errors
+/// The folder is in use, damaged, of a newer format, or no store's.
+pub fn read_store(dir: &Path) -> Result<Survivor, StartError> {
+    let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
+    if data_dir::look(&*fs, dir)?.is_none() {
+        let message = format!("{} is not the folder of a store", dir.display());
+        return Err(StartError::new(Code::DataDirMismatch, message));
+    }
+    let expected =
+        Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
+    let held: DataDir = LockedDir::lock(Arc::clone(&fs), dir)?.open(&expected)?;
+    let Owner::Store { id, engine: kind } = held.identity().owner else {
+        unreachable!("the owner was compared with what was expected")
+    };
+    let engine = engine::open(kind, &dir.join("engine"), &engine::Options::default())?;
+    let options = raft_log::Options::on_disk(disk::space(dir).0);
+    let (log, _writer) =
+        RaftLog::open(fs, &dir.join("raft"), &options).map_err(raftstore::Error::Log)?;
+    let inventory = storage::inventory_on_disk(&*engine, &log)?;
+    Ok(Survivor { store: Store { id, ..Store::default() }, inventory })
+}

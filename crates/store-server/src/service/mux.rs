@@ -1,0 +1,122 @@
+//! Routes requests on a store's gRPC port to its services.
+
+use std::{
+    convert::Infallible,
+    future::ready,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures_util::future::{Either, FutureExt};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use proto::{
+    deadlock::deadlock_server::DeadlockServer,
+    health::health_server::HealthServer,
+    internal::{
+        presence_server::PresenceServer, raw_export_server::RawExportServer,
+        store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
+        txn_export_server::TxnExportServer,
+    },
+    tikvpb::tikv_server::TikvServer,
+    tinykvpb::tiny_kv_server::TinyKvServer,
+};
+use rpc::{
+    monitoring::health::HealthService,
+    net::mux::{ResponseFuture, service_of, unimplemented_service},
+};
+use tokio::sync::SetOnce;
+use tonic::body::Body;
+use tower::Service;
+
+use super::{
+    deadlock::DeadlockService, forward::Forwarding, presence::PresenceService,
+    raw_export::RawExportService, recovery::RecoveryService, tikv::TikvService,
+    tinykv::TinyKvService, txn_export::TxnExportService,
+};
+use crate::transport::Receiver;
+
+/// The services on a store's port.
+#[derive(Clone, Debug)]
+pub(crate) struct StoreMux {
+    /// For calls to [`tikv`](StoreMux::tikv) that are meant for another store.
+    pub(crate) forwarding: Forwarding,
+    pub(crate) tikv: TikvServer<TikvService>,
+    pub(crate) tinykv: TinyKvServer<TinyKvService>,
+    pub(crate) deadlock: DeadlockServer<DeadlockService>,
+    pub(crate) transport: StoreTransportServer<Receiver>,
+    pub(crate) recovery: StoreRecoveryServer<RecoveryService>,
+    pub(crate) raw_export: RawExportServer<RawExportService>,
+    pub(crate) txn_export: TxnExportServer<TxnExportService>,
+    pub(crate) health: HealthServer<HealthService>,
+}
+
+impl StoreMux {
+    /// What a client may ask the health of.
+    pub(crate) const SERVICES: &[&str] = &["tikvpb.Tikv", "tinykvpb.TinyKv"];
+
+    fn answer(&self, request: Request<Incoming>) -> ResponseFuture {
+        match service_of(&request) {
+            "tikvpb.Tikv" => match self.forwarding.target(&request) {
+                None => Either::Left(self.tikv.clone().call(request)),
+                Some(target) => {
+                    let forwarding = self.forwarding.clone();
+                    Either::Left(async move { Ok(forwarding.call(target, request).await) }.boxed())
+                }
+            },
+            "tinykvpb.TinyKv" => Either::Left(self.tinykv.clone().call(request)),
+            "deadlock.Deadlock" => Either::Left(self.deadlock.clone().call(request)),
+            "tinykv.internal.StoreTransport" => Either::Left(self.transport.clone().call(request)),
+            "tinykv.internal.StoreRecovery" => Either::Left(self.recovery.clone().call(request)),
+            "tinykv.internal.RawExport" => Either::Left(self.raw_export.clone().call(request)),
+            "tinykv.internal.TxnExport" => Either::Left(self.txn_export.clone().call(request)),
+            "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
+            _ => Either::Right(ready(Ok(unimplemented_service(&request)))),
+        }
+    }
+}
+
+/// A store's port from the moment on at which the store asks for its place in the cluster. It says who is there; all other
+/// requests wait until it serves. Clones are the same.
+#[derive(Clone, Debug)]
+pub(crate) struct StoreGate(Arc<Gate>);
+
+#[derive(Debug)]
+struct Gate {
+    presence: PresenceServer<PresenceService>,
+    services: SetOnce<StoreMux>,
+}
+
+impl StoreGate {
+    /// A port on which nothing is served yet.
+    pub(crate) fn new(presence: PresenceService) -> StoreGate {
+        let (presence, services) = (PresenceServer::new(presence), SetOnce::new());
+        StoreGate(Arc::new(Gate { presence, services }))
+    }
+
+    /// Serves from now on.
+    pub(crate) fn open(&self, services: StoreMux) {
+        self.0.services.set(services).expect("a store begins to serve once");
+    }
+}
+
+impl Service<Request<Incoming>> for StoreGate {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
+        if service_of(&request) == "tinykv.internal.Presence" {
+            return Either::Left(self.0.presence.clone().call(request));
+        }
+        if let Some(services) = self.0.services.get() {
+            return services.answer(request);
+        }
+        let gate = Arc::clone(&self.0);
+        Either::Left(async move { gate.services.wait().await.answer(request).await }.boxed())
+    }
+}

@@ -1,0 +1,5 @@
+//! A store's background tasks.
+
+pub(crate) mod deadlock_detector;
+pub(crate) mod mvcc_gc;
+pub(crate) mod resolved_ts;
