@@ -1,32 +1,104 @@
-//! The role that each method of gRPC and HTTP needs. The only table: requests are checked with it, the test of rights goes through
-//! it, and the table in the manual is made of it.
+//! The table of RPCs. Requests are authorized with it, and the table in SECURITY.md is generated from it.
 //!
-//! Who meets a lock of a transaction that is over has to remove it to read on: so readers may resolve locks. The store verifies
-//! their claims (`service/txn_guard.rs`). A method that is not here is for nodes alone, one of HTTP for admins.
+//! A reader that encounters the lock of a finished transaction must resolve it, so the role `read` may resolve locks. The store
+//! verifies what such a caller claims (`kv/txn/guard.rs`). An unlisted gRPC method needs the role `peer`, and an unlisted HTTP
+//! method needs `admin`.
 
 use std::{collections::HashMap, sync::LazyLock};
+
+use proto::tikvpb::batch_commands_request::request::Cmd as Command;
 
 use crate::auth::Role::{self, Admin, Peer, Read, Write};
 
 /// Over HTTP the method says what is wanted, whatever the path.
 pub(crate) const HTTP: &str = "HTTP";
 
-/// Service, role, and the methods that need it.
-const METHODS: &[(&str, Role, &str)] = &[
-    (
-        "tikvpb.Tikv",
-        Read,
-        "KvGet KvBatchGet KvScan KvScanLock KvCheckTxnStatus KvCheckSecondaryLocks KvCleanup KvResolveLock RawGet RawBatchGet \
-         RawScan RawBatchScan RawGetKeyTTL RawChecksum Coprocessor RawCoprocessor BatchCommands GetStoreSafeTS \
-         GetHealthFeedback MvccGetByKey MvccGetByStartTs",
-    ),
-    (
-        "tikvpb.Tikv",
-        Write,
-        "KvPrewrite KvCommit KvBatchRollback KvPessimisticLock KVPessimisticRollback KvTxnHeartBeat KvDeleteRange \
-         RawPut RawBatchPut RawDelete RawBatchDelete RawDeleteRange RawCompareAndSwap SplitRegion",
-    ),
-    ("tikvpb.Tikv", Admin, "KvGC UnsafeDestroyRange PhysicalScanLock"),
+/// Passes the key-value RPCs of `tikvpb.Tikv` to the macro `$callback`. A row has the form
+///
+/// ```text
+/// ROLE METHOD [as "WIRE NAME"]: HANDLER(REQUEST) -> RESPONSE [, batch COMMAND];
+/// ```
+///
+/// `METHOD` is the label in metrics, and the name on the wire unless the row gives another. `HANDLER` is a method of the store's
+/// `KvService`. `COMMAND` is the RPC's variant in BatchCommands.
+#[macro_export]
+macro_rules! kv_methods {
+    ($callback:ident) => {
+        $callback! {
+            Read KvGet: kv_get(GetRequest) -> GetResponse, batch Get;
+            Read KvBatchGet: kv_batch_get(BatchGetRequest) -> BatchGetResponse, batch BatchGet;
+            Read KvScan: kv_scan(ScanRequest) -> ScanResponse, batch Scan;
+            Read KvScanLock: kv_scan_lock(ScanLockRequest) -> ScanLockResponse, batch ScanLock;
+            Read KvCheckTxnStatus: kv_check_txn_status(CheckTxnStatusRequest) -> CheckTxnStatusResponse, batch CheckTxnStatus;
+            Read KvCheckSecondaryLocks: kv_check_secondary_locks(CheckSecondaryLocksRequest) -> CheckSecondaryLocksResponse, batch CheckSecondaryLocks;
+            Read KvCleanup: kv_cleanup(CleanupRequest) -> CleanupResponse, batch Cleanup;
+            Read KvResolveLock: kv_resolve_lock(ResolveLockRequest) -> ResolveLockResponse, batch ResolveLock;
+            Read RawGet: raw_get(RawGetRequest) -> RawGetResponse, batch RawGet;
+            Read RawBatchGet: raw_batch_get(RawBatchGetRequest) -> RawBatchGetResponse, batch RawBatchGet;
+            Read RawScan: raw_scan(RawScanRequest) -> RawScanResponse, batch RawScan;
+            Read RawBatchScan: raw_batch_scan(RawBatchScanRequest) -> RawBatchScanResponse, batch RawBatchScan;
+            Read RawGetKeyTtl as "RawGetKeyTTL": raw_get_key_ttl(RawGetKeyTtlRequest) -> RawGetKeyTtlResponse;
+            Read RawChecksum: raw_checksum(RawChecksumRequest) -> RawChecksumResponse;
+            Read Coprocessor: coprocessor(CoprocessorRequest) -> CoprocessorResponse, batch Coprocessor;
+            Read RawCoprocessor: raw_coprocessor(RawCoprocessorRequest) -> RawCoprocessorResponse, batch RawCoprocessor;
+            Read MvccGetByKey: mvcc_get_by_key(MvccGetByKeyRequest) -> MvccGetByKeyResponse;
+            Read MvccGetByStartTs: mvcc_get_by_start_ts(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse;
+            Write KvPrewrite: kv_prewrite(PrewriteRequest) -> PrewriteResponse, batch Prewrite;
+            Write KvCommit: kv_commit(CommitRequest) -> CommitResponse, batch Commit;
+            Write KvBatchRollback: kv_batch_rollback(BatchRollbackRequest) -> BatchRollbackResponse, batch BatchRollback;
+            Write KvPessimisticLock: kv_pessimistic_lock(PessimisticLockRequest) -> PessimisticLockResponse, batch PessimisticLock;
+            Write KvPessimisticRollback as "KVPessimisticRollback": kv_pessimistic_rollback(PessimisticRollbackRequest) -> PessimisticRollbackResponse, batch PessimisticRollback;
+            Write KvTxnHeartBeat: kv_txn_heart_beat(TxnHeartBeatRequest) -> TxnHeartBeatResponse, batch TxnHeartBeat;
+            Write KvDeleteRange: kv_delete_range(DeleteRangeRequest) -> DeleteRangeResponse, batch DeleteRange;
+            Write RawPut: raw_put(RawPutRequest) -> RawPutResponse, batch RawPut;
+            Write RawBatchPut: raw_batch_put(RawBatchPutRequest) -> RawBatchPutResponse, batch RawBatchPut;
+            Write RawDelete: raw_delete(RawDeleteRequest) -> RawDeleteResponse, batch RawDelete;
+            Write RawBatchDelete: raw_batch_delete(RawBatchDeleteRequest) -> RawBatchDeleteResponse, batch RawBatchDelete;
+            Write RawDeleteRange: raw_delete_range(RawDeleteRangeRequest) -> RawDeleteRangeResponse, batch RawDeleteRange;
+            Write RawCompareAndSwap: raw_compare_and_swap(RawCasRequest) -> RawCasResponse;
+            Write SplitRegion: split_region(SplitRegionRequest) -> SplitRegionResponse;
+            Admin UnsafeDestroyRange: unsafe_destroy_range(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse;
+            Admin PhysicalScanLock: physical_scan_lock(PhysicalScanLockRequest) -> PhysicalScanLockResponse;
+        }
+    };
+}
+
+macro_rules! declare {
+    ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
+        /// A key-value RPC, whether it was called directly or through BatchCommands.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum KvMethod {
+            $(#[doc = concat!("The RPC that `", stringify!($handler), "` serves.")] $method,)*
+        }
+
+        impl KvMethod {
+            /// All methods, in the order of their discriminants.
+            pub const ALL: &[KvMethod] = &[$(KvMethod::$method,)*];
+        }
+
+        /// The role and the wire name of each key-value RPC.
+        const KV_METHODS: &[(&str, Role, &str)] = &[$(("tikvpb.Tikv", $role, [$($wire,)? stringify!($method)][0]),)*];
+
+        /// The role that a command of BatchCommands needs, or `None` if the command does nothing.
+        pub(crate) fn needed_by_command(command: &Command) -> Option<Role> {
+            match command {
+                $($(Command::$command(_) => Some($role),)?)*
+                // These are rejected in their own responses, so that the rest of the batch still runs.
+                Command::BufferBatchGet(_) | Command::BroadcastTxnStatus(_) => Some(Read),
+                Command::Flush(_) | Command::Import(_) => Some(Write),
+                Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => Some(Admin),
+                Command::Empty(_) | Command::GetHealthFeedback(_) => None,
+            }
+        }
+    };
+}
+
+kv_methods!(declare);
+
+/// All other RPCs: a service, a role, and the methods that need the role.
+const OTHER_METHODS: &[(&str, Role, &str)] = &[
+    ("tikvpb.Tikv", Read, "BatchCommands GetStoreSafeTS GetHealthFeedback"),
+    ("tikvpb.Tikv", Admin, "KvGC"),
     (
         "tinykvpb.TinyKv",
         Read,
@@ -82,7 +154,7 @@ const ALIASES: &[(&str, &str)] = &[("schedulerpb.Scheduler", "pdpb.PD")];
 
 /// All methods, by service and name, with the role that each needs.
 fn methods() -> impl Iterator<Item = ((&'static str, &'static str), Role)> {
-    METHODS.iter().flat_map(|(service, role, methods)| {
+    KV_METHODS.iter().chain(OTHER_METHODS).flat_map(|(service, role, methods)| {
         let names =
             ALIASES.iter().filter(move |(_, known)| known == service).map(|(alias, _)| *alias);
         names.chain([*service]).flat_map(move |service| {
@@ -140,7 +212,7 @@ mod tests {
         let known: BTreeSet<String> = methods().map(path).collect();
         assert_eq!(known.len(), methods().count(), "each has one role");
         let missing: Vec<&String> = served.difference(&known).collect();
-        assert!(missing.is_empty(), "rights/table.rs lacks {missing:?}");
+        assert!(missing.is_empty(), "methods.rs lacks {missing:?}");
         let others = ALIASES.iter().map(|(alias, _)| *alias).chain([HTTP]);
         let others = BTreeSet::from_iter(others);
         let is_own = |path: &&String| !others.contains(path.split('/').next().unwrap());
@@ -150,9 +222,16 @@ mod tests {
 
     /// The rows of the manual's table.
     fn rows() -> String {
-        METHODS.iter().fold(String::new(), |mut rows, (service, role, methods)| {
-            let methods = methods.split_ascii_whitespace().collect::<Vec<_>>().join(", ");
-            let _ = writeln!(rows, "| `{service}` | {} | {methods} |", role.name());
+        let mut groups: Vec<((&str, Role), Vec<&str>)> = Vec::new();
+        for &(service, role, methods) in KV_METHODS.iter().chain(OTHER_METHODS) {
+            let methods = methods.split_ascii_whitespace();
+            match groups.iter_mut().find(|(key, _)| *key == (service, role)) {
+                Some((_, group)) => group.extend(methods),
+                None => groups.push(((service, role), methods.collect())),
+            }
+        }
+        groups.iter().fold(String::new(), |mut rows, ((service, role), methods)| {
+            let _ = writeln!(rows, "| `{service}` | {} | {} |", role.name(), methods.join(", "));
             rows
         })
     }

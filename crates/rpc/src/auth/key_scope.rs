@@ -197,45 +197,23 @@ requests! {
     };
 }
 
-/// The same for a command of BatchCommands.
-pub(crate) fn command_is_in(command: &Command, space: &Space) -> bool {
-    match command {
-        Command::Get(request) => request.is_in(space),
-        Command::Scan(request) => request.is_in(space),
-        Command::Prewrite(request) => request.is_in(space),
-        Command::Commit(request) => request.is_in(space),
-        Command::Cleanup(request) => request.is_in(space),
-        Command::BatchGet(request) => request.is_in(space),
-        Command::BatchRollback(request) => request.is_in(space),
-        Command::ScanLock(request) => request.is_in(space),
-        Command::ResolveLock(request) => request.is_in(space),
-        Command::DeleteRange(request) => request.is_in(space),
-        Command::RawGet(request) => request.is_in(space),
-        Command::RawBatchGet(request) => request.is_in(space),
-        Command::RawPut(request) => request.is_in(space),
-        Command::RawBatchPut(request) => request.is_in(space),
-        Command::RawDelete(request) => request.is_in(space),
-        Command::RawBatchDelete(request) => request.is_in(space),
-        Command::RawScan(request) => request.is_in(space),
-        Command::RawDeleteRange(request) => request.is_in(space),
-        Command::RawBatchScan(request) => request.is_in(space),
-        Command::Coprocessor(request) => request.is_in(space),
-        Command::PessimisticLock(request) => request.is_in(space),
-        Command::PessimisticRollback(request) => request.is_in(space),
-        Command::CheckTxnStatus(request) => request.is_in(space),
-        Command::TxnHeartBeat(request) => request.is_in(space),
-        Command::CheckSecondaryLocks(request) => request.is_in(space),
-        Command::RawCoprocessor(request) => request.is_in(space),
-        Command::Flush(request) => request.is_in(space),
-        Command::BufferBatchGet(request) => request.is_in(space),
-        // They have no keys.
-        Command::Empty(_) | Command::GetHealthFeedback(_) | Command::BroadcastTxnStatus(_) => true,
-        Command::Import(_)
-        | Command::Gc(_)
-        | Command::PrepareFlashbackToVersion(_)
-        | Command::FlashbackToVersion(_) => false,
-    }
+macro_rules! commands {
+    ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
+        /// Whether a command of BatchCommands touches only keys of `space`.
+        pub(crate) fn command_is_in(command: &Command, space: &Space) -> bool {
+            match command {
+                $($(Command::$command(request) => request.is_in(space),)?)*
+                Command::Flush(request) => request.is_in(space),
+                Command::BufferBatchGet(request) => request.is_in(space),
+                // These have no keys.
+                Command::Empty(_) | Command::GetHealthFeedback(_) | Command::BroadcastTxnStatus(_) => true,
+                Command::Import(_) | Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => false,
+            }
+        }
+    };
 }
+
+crate::kv_methods!(commands);
 
 #[cfg(test)]
 mod tests {

@@ -11,87 +11,12 @@ use std::{
 };
 
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
-use rpc::monitoring::metrics::{self, Scale};
+use rpc::{
+    methods::KvMethod,
+    monitoring::metrics::{self, Scale},
+};
 use runtime::Clock;
 use types::Histogram;
-
-/// A method of the store, whichever way it was called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Method {
-    RawGet,
-    RawBatchGet,
-    RawPut,
-    RawBatchPut,
-    RawDelete,
-    RawBatchDelete,
-    RawDeleteRange,
-    RawScan,
-    RawBatchScan,
-    RawGetKeyTtl,
-    RawCompareAndSwap,
-    RawChecksum,
-    RawCoprocessor,
-    UnsafeDestroyRange,
-    KvGet,
-    KvScan,
-    KvBatchGet,
-    KvPrewrite,
-    KvCommit,
-    KvCleanup,
-    KvBatchRollback,
-    KvScanLock,
-    KvResolveLock,
-    KvCheckTxnStatus,
-    KvTxnHeartBeat,
-    KvCheckSecondaryLocks,
-    KvPessimisticLock,
-    KvPessimisticRollback,
-    KvDeleteRange,
-    SplitRegion,
-    MvccGetByKey,
-    MvccGetByStartTs,
-    PhysicalScanLock,
-    Coprocessor,
-}
-
-impl Method {
-    const ALL: [Method; 34] = [
-        Method::RawGet,
-        Method::RawBatchGet,
-        Method::RawPut,
-        Method::RawBatchPut,
-        Method::RawDelete,
-        Method::RawBatchDelete,
-        Method::RawDeleteRange,
-        Method::RawScan,
-        Method::RawBatchScan,
-        Method::RawGetKeyTtl,
-        Method::RawCompareAndSwap,
-        Method::RawChecksum,
-        Method::RawCoprocessor,
-        Method::UnsafeDestroyRange,
-        Method::KvGet,
-        Method::KvScan,
-        Method::KvBatchGet,
-        Method::KvPrewrite,
-        Method::KvCommit,
-        Method::KvCleanup,
-        Method::KvBatchRollback,
-        Method::KvScanLock,
-        Method::KvResolveLock,
-        Method::KvCheckTxnStatus,
-        Method::KvTxnHeartBeat,
-        Method::KvCheckSecondaryLocks,
-        Method::KvPessimisticLock,
-        Method::KvPessimisticRollback,
-        Method::KvDeleteRange,
-        Method::SplitRegion,
-        Method::MvccGetByKey,
-        Method::MvccGetByStartTs,
-        Method::PhysicalScanLock,
-        Method::Coprocessor,
-    ];
-}
 
 /// Microseconds by powers of two, up to a minute.
 const BUCKETS: usize = 27;
@@ -114,12 +39,16 @@ pub(crate) struct RpcLatency {
 
 impl RpcLatency {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> RpcLatency {
-        RpcLatency { clock, methods: Method::ALL.iter().map(|_| Counts::default()).collect() }
+        RpcLatency { clock, methods: KvMethod::ALL.iter().map(|_| Counts::default()).collect() }
     }
 
     /// Runs a request of `method` and counts how long it took. The caller pins it: one that is handed over lies twice in its
     /// caller's state, and is copied on the way.
-    pub(crate) async fn timed<F: Future>(&self, method: Method, request: Pin<&mut F>) -> F::Output {
+    pub(crate) async fn timed<F: Future>(
+        &self,
+        method: KvMethod,
+        request: Pin<&mut F>,
+    ) -> F::Output {
         let began = self.now();
         let answer = request.await;
         self.record(method, began, 1);
@@ -132,7 +61,7 @@ impl RpcLatency {
     }
 
     /// Counts `requests` requests that were answered together and had begun at `began`.
-    pub(crate) fn record(&self, method: Method, began: Duration, requests: u64) {
+    pub(crate) fn record(&self, method: KvMethod, began: Duration, requests: u64) {
         let took = self.now().saturating_sub(began);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let counts = &self.methods[method as usize];
@@ -140,7 +69,7 @@ impl RpcLatency {
         counts.micros.fetch_add(micros.saturating_mul(requests), Relaxed);
     }
 
-    fn times(&self, method: Method) -> Times {
+    fn times(&self, method: KvMethod) -> Times {
         let counts = &self.methods[method as usize];
         let mut times = Times { sum: counts.micros.load(Relaxed), ..Times::default() };
         for (count, bucket) in counts.buckets.iter().zip(&mut times.buckets) {
@@ -152,8 +81,9 @@ impl RpcLatency {
 
 impl Collector for RpcLatency {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let seen: Vec<_> = Method::ALL
-            .into_iter()
+        let seen: Vec<_> = KvMethod::ALL
+            .iter()
+            .copied()
             .map(|method| (format!("{method:?}"), self.times(method)))
             .filter(|(_, times)| times.buckets.iter().any(|count| *count > 0))
             .collect();
@@ -202,9 +132,9 @@ mod tests {
         let times = RpcLatency::new(clock.clone());
         let began = times.now();
         clock.advance(Duration::from_micros(3));
-        times.record(Method::RawGet, began, 16);
+        times.record(KvMethod::RawGet, began, 16);
         clock.advance(Duration::from_secs(2));
-        times.record(Method::RawPut, began, 1);
+        times.record(KvMethod::RawPut, began, 1);
 
         let text = Metrics::new(vec![Box::new(times)]).encode();
         let lines: Vec<&str> = text.lines().filter(|line| !line.contains('#')).collect();

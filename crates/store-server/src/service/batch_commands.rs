@@ -40,13 +40,13 @@ use proto::{
         batch_commands_response::{Response, response::Cmd as Reply},
     },
 };
-use rpc::auth::StreamRights;
+use rpc::{auth::StreamRights, methods::KvMethod};
 use storage::{Error, View};
 use tonic::Status;
 use types::{RegionError, limits};
 
 use super::unsupported;
-use crate::kv::{KvService, errors::Answer, feedback, latency::Method};
+use crate::kv::{KvService, errors::Answer, feedback};
 
 type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
@@ -256,7 +256,7 @@ impl BatchCommands {
             }
         }
         if gets > 0 {
-            self.kv.times().record(Method::RawGet, began, gets);
+            self.kv.times().record(KvMethod::RawGet, began, gets);
         }
     }
 
@@ -308,98 +308,33 @@ impl BatchCommands {
         room: &Option<Arc<Room>>,
         refusal: Option<Error>,
     ) -> Started {
-        /// A command as a future, answered in its own variant; `as` the method that is timed, if that has another name.
-        macro_rules! pending {
-            ($variant:ident, $method:ident, $request:expr) => {
-                pending!($variant as $variant, $method, $request)
-            };
-            ($variant:ident as $timed:ident, $method:ident, $request:expr) => {{
-                if let Some(refusal) = &refusal {
-                    return Started::Answered(Some(Reply::$variant(Answer::failed(refusal))));
+        macro_rules! dispatch {
+            ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
+                match command {
+                    $($(Some(Command::$command(request)) => {
+                        if let Some(refusal) = &refusal {
+                            return Started::Answered(Some(Reply::$command(Answer::failed(refusal))));
+                        }
+                        let (kv, room) = (Arc::clone(&self.kv), room.clone());
+                        Started::Pending(Box::pin(async move {
+                            let answer = pin!(kv.$handler(request));
+                            let answer = kv.times().timed(KvMethod::$method, answer).await;
+                            let reply = Reply::$command(kv.redacted(answer));
+                            drop(room);
+                            (id, reply)
+                        }))
+                    })?)*
+                    Some(Command::Empty(request)) => {
+                        let response = BatchCommandsEmptyResponse { test_id: request.test_id };
+                        Started::Answered(Some(Reply::Empty(response)))
+                    }
+                    Some(command) => Started::Answered(unsupported::refuse(&command)),
+                    // An unknown command gets an empty response, so that the client does not wait for it.
+                    None => Started::Answered(None),
                 }
-                let kv = Arc::clone(&self.kv);
-                let (request, room) = ($request, room.clone());
-                Started::Pending(Box::pin(async move {
-                    let answer = pin!(kv.$method(request));
-                    let answer = kv.times().timed(Method::$timed, answer).await;
-                    let reply = Reply::$variant(kv.redacted(answer));
-                    drop(room);
-                    (id, reply)
-                }))
-            }};
+            };
         }
-        match command {
-            Some(Command::RawGet(request)) => pending!(RawGet, raw_get, request),
-            Some(Command::RawBatchGet(request)) => pending!(RawBatchGet, raw_batch_get, request),
-            Some(Command::RawPut(request)) => pending!(RawPut, raw_put, request),
-            Some(Command::RawBatchPut(request)) => pending!(RawBatchPut, raw_batch_put, request),
-            Some(Command::RawDelete(request)) => pending!(RawDelete, raw_delete, request),
-            Some(Command::RawBatchDelete(request)) => {
-                pending!(RawBatchDelete, raw_batch_delete, request)
-            }
-            Some(Command::RawDeleteRange(request)) => {
-                pending!(RawDeleteRange, raw_delete_range, request)
-            }
-            Some(Command::RawScan(request)) => pending!(RawScan, raw_scan, request),
-            Some(Command::RawBatchScan(request)) => pending!(RawBatchScan, raw_batch_scan, request),
-            Some(Command::RawCoprocessor(request)) => {
-                pending!(RawCoprocessor, raw_coprocessor, request)
-            }
-            Some(Command::Empty(request)) => {
-                Started::Answered(Some(Reply::Empty(BatchCommandsEmptyResponse {
-                    test_id: request.test_id,
-                })))
-            }
-            Some(Command::Get(request)) => pending!(Get as KvGet, kv_get, request),
-            Some(Command::Scan(request)) => pending!(Scan as KvScan, kv_scan, request),
-            Some(Command::BatchGet(request)) => {
-                pending!(BatchGet as KvBatchGet, kv_batch_get, request)
-            }
-            Some(Command::Prewrite(request)) => {
-                pending!(Prewrite as KvPrewrite, kv_prewrite, request)
-            }
-            Some(Command::Commit(request)) => pending!(Commit as KvCommit, kv_commit, request),
-            Some(Command::Cleanup(request)) => pending!(Cleanup as KvCleanup, kv_cleanup, request),
-            Some(Command::BatchRollback(request)) => {
-                pending!(BatchRollback as KvBatchRollback, kv_batch_rollback, request)
-            }
-            Some(Command::ScanLock(request)) => {
-                pending!(ScanLock as KvScanLock, kv_scan_lock, request)
-            }
-            Some(Command::ResolveLock(request)) => {
-                pending!(ResolveLock as KvResolveLock, kv_resolve_lock, request)
-            }
-            Some(Command::PessimisticLock(request)) => {
-                pending!(PessimisticLock as KvPessimisticLock, kv_pessimistic_lock, request)
-            }
-            Some(Command::PessimisticRollback(request)) => {
-                pending!(
-                    PessimisticRollback as KvPessimisticRollback,
-                    kv_pessimistic_rollback,
-                    request
-                )
-            }
-            Some(Command::CheckTxnStatus(request)) => {
-                pending!(CheckTxnStatus as KvCheckTxnStatus, kv_check_txn_status, request)
-            }
-            Some(Command::TxnHeartBeat(request)) => {
-                pending!(TxnHeartBeat as KvTxnHeartBeat, kv_txn_heart_beat, request)
-            }
-            Some(Command::CheckSecondaryLocks(request)) => {
-                pending!(
-                    CheckSecondaryLocks as KvCheckSecondaryLocks,
-                    kv_check_secondary_locks,
-                    request
-                )
-            }
-            Some(Command::DeleteRange(request)) => {
-                pending!(DeleteRange as KvDeleteRange, kv_delete_range, request)
-            }
-            Some(Command::Coprocessor(request)) => pending!(Coprocessor, coprocessor, request),
-            Some(command) => Started::Answered(unsupported::refuse(&command)),
-            // Unknown to us: an answer without content, so that the client does not wait for it.
-            None => Started::Answered(None),
-        }
+        rpc::kv_methods!(dispatch)
     }
 }
 

@@ -1,16 +1,17 @@
 //! `tikvpb.Tikv` over tonic: unary calls and the BatchCommands stream. Thin callers of [`KvService`].
 //!
-//! What is not listed here answers UNIMPLEMENTED.
+//! The unary calls are generated from [`rpc::kv_methods`]. A method that is neither there nor here returns UNIMPLEMENTED.
 
 use std::pin::pin;
 
 use proto::{
-    Batch, Rooms, coprocessor, kvrpcpb,
+    Batch, Rooms, kvrpcpb,
     tikvpb::{BatchCommandsResponse, tikv_server::Tikv},
 };
 use rpc::{
     auth::StreamRights,
     convert::key_range,
+    methods::KvMethod,
     net::{
         acceptor::{Caller, space_of},
         listen::{self, Phase},
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 use super::batch_commands::BatchCommands;
-use crate::kv::{KvService, errors::Answer, latency::Method};
+use crate::kv::{KvService, errors::Answer};
 
 /// The service of a store, as every TiKV client calls it.
 #[derive(Clone, Debug)]
@@ -35,32 +36,28 @@ impl TikvService {
     }
 }
 
-macro_rules! unary {
-    (
-        served { $($method:ident: $variant:ident($request:ident) => $response:ident,)* }
-    ) => {
+/// The messages that the table of RPCs names.
+mod messages {
+    pub(super) use proto::{
+        coprocessor::{Request as CoprocessorRequest, Response as CoprocessorResponse},
+        kvrpcpb::*,
+    };
+}
+
+macro_rules! service {
+    ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
         impl Tikv for TikvService {
             $(
-                async fn $method(
+                async fn $handler(
                     &self,
-                    request: Request<kvrpcpb::$request>,
-                ) -> Result<Response<kvrpcpb::$response>, Status> {
+                    request: Request<messages::$request>,
+                ) -> Result<Response<messages::$response>, Status> {
                     space_of(&request)?;
                     let kv = self.kv.for_caller(&request);
-                    let answer = kv.$method(request.into_inner());
-                    kv.redacted(kv.times().timed(Method::$variant, pin!(answer)).await).into_unary()
+                    let answer = kv.$handler(request.into_inner());
+                    kv.redacted(kv.times().timed(KvMethod::$method, pin!(answer)).await).into_unary()
                 }
             )*
-
-            async fn coprocessor(
-                &self,
-                request: Request<coprocessor::Request>,
-            ) -> Result<Response<coprocessor::Response>, Status> {
-                space_of(&request)?;
-                let kv = self.kv.for_caller(&request);
-                let answer = kv.coprocessor(request.into_inner());
-                kv.redacted(kv.times().timed(Method::Coprocessor, pin!(answer)).await).into_unary()
-            }
 
             async fn get_store_safe_ts(
                 &self,
@@ -100,40 +97,4 @@ macro_rules! unary {
     };
 }
 
-unary! {
-    served {
-        raw_get: RawGet(RawGetRequest) => RawGetResponse,
-        raw_batch_get: RawBatchGet(RawBatchGetRequest) => RawBatchGetResponse,
-        raw_put: RawPut(RawPutRequest) => RawPutResponse,
-        raw_batch_put: RawBatchPut(RawBatchPutRequest) => RawBatchPutResponse,
-        raw_delete: RawDelete(RawDeleteRequest) => RawDeleteResponse,
-        raw_batch_delete: RawBatchDelete(RawBatchDeleteRequest) => RawBatchDeleteResponse,
-        raw_delete_range: RawDeleteRange(RawDeleteRangeRequest) => RawDeleteRangeResponse,
-        raw_scan: RawScan(RawScanRequest) => RawScanResponse,
-        raw_batch_scan: RawBatchScan(RawBatchScanRequest) => RawBatchScanResponse,
-        raw_get_key_ttl: RawGetKeyTtl(RawGetKeyTtlRequest) => RawGetKeyTtlResponse,
-        raw_compare_and_swap: RawCompareAndSwap(RawCasRequest) => RawCasResponse,
-        raw_checksum: RawChecksum(RawChecksumRequest) => RawChecksumResponse,
-        raw_coprocessor: RawCoprocessor(RawCoprocessorRequest) => RawCoprocessorResponse,
-        unsafe_destroy_range: UnsafeDestroyRange(UnsafeDestroyRangeRequest) => UnsafeDestroyRangeResponse,
-        kv_get: KvGet(GetRequest) => GetResponse,
-        kv_scan: KvScan(ScanRequest) => ScanResponse,
-        kv_batch_get: KvBatchGet(BatchGetRequest) => BatchGetResponse,
-        kv_prewrite: KvPrewrite(PrewriteRequest) => PrewriteResponse,
-        kv_commit: KvCommit(CommitRequest) => CommitResponse,
-        kv_cleanup: KvCleanup(CleanupRequest) => CleanupResponse,
-        kv_batch_rollback: KvBatchRollback(BatchRollbackRequest) => BatchRollbackResponse,
-        kv_scan_lock: KvScanLock(ScanLockRequest) => ScanLockResponse,
-        kv_resolve_lock: KvResolveLock(ResolveLockRequest) => ResolveLockResponse,
-        kv_check_txn_status: KvCheckTxnStatus(CheckTxnStatusRequest) => CheckTxnStatusResponse,
-        kv_txn_heart_beat: KvTxnHeartBeat(TxnHeartBeatRequest) => TxnHeartBeatResponse,
-        kv_check_secondary_locks: KvCheckSecondaryLocks(CheckSecondaryLocksRequest) => CheckSecondaryLocksResponse,
-        kv_pessimistic_lock: KvPessimisticLock(PessimisticLockRequest) => PessimisticLockResponse,
-        kv_delete_range: KvDeleteRange(DeleteRangeRequest) => DeleteRangeResponse,
-        split_region: SplitRegion(SplitRegionRequest) => SplitRegionResponse,
-        mvcc_get_by_key: MvccGetByKey(MvccGetByKeyRequest) => MvccGetByKeyResponse,
-        mvcc_get_by_start_ts: MvccGetByStartTs(MvccGetByStartTsRequest) => MvccGetByStartTsResponse,
-        physical_scan_lock: PhysicalScanLock(PhysicalScanLockRequest) => PhysicalScanLockResponse,
-        kv_pessimistic_rollback: KvPessimisticRollback(PessimisticRollbackRequest) => PessimisticRollbackResponse,
-    }
-}
+rpc::kv_methods!(service);

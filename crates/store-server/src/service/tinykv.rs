@@ -5,10 +5,11 @@
 use std::pin::pin;
 
 use proto::{coprocessor, kvrpcpb, tinykv::kvrpc, tinykvpb::tiny_kv_server::TinyKv};
+use rpc::methods::KvMethod;
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
-use crate::kv::{KvService, errors::Answer, latency::Method, txn::OnMissing};
+use crate::kv::{KvService, errors::Answer, txn::OnMissing};
 
 /// The service of a store, as the course's clients call it.
 #[derive(Clone, Debug)]
@@ -30,7 +31,7 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::RawGetRequest>,
     ) -> Result<Response<kvrpcpb::RawGetResponse>, Status> {
         let answer = self.kv.raw_get(request.into_inner());
-        self.kv.times().timed(Method::RawGet, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::RawGet, pin!(answer)).await.into_unary()
     }
 
     async fn raw_put(
@@ -38,7 +39,7 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::RawPutRequest>,
     ) -> Result<Response<kvrpcpb::RawPutResponse>, Status> {
         let answer = self.kv.raw_put(request.into_inner());
-        self.kv.times().timed(Method::RawPut, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::RawPut, pin!(answer)).await.into_unary()
     }
 
     async fn raw_delete(
@@ -46,7 +47,7 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::RawDeleteRequest>,
     ) -> Result<Response<kvrpcpb::RawDeleteResponse>, Status> {
         let answer = self.kv.raw_delete(request.into_inner());
-        self.kv.times().timed(Method::RawDelete, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::RawDelete, pin!(answer)).await.into_unary()
     }
 
     async fn raw_scan(
@@ -61,7 +62,7 @@ impl TinyKv for TinyKvService {
             cf: request.cf,
             ..kvrpcpb::RawScanRequest::default()
         });
-        let scanned = self.kv.times().timed(Method::RawScan, pin!(answer)).await;
+        let scanned = self.kv.times().timed(KvMethod::RawScan, pin!(answer)).await;
         // TiKV reports a text as one pair with an abort; the course has a field for it.
         let (failed, kvs): (Vec<_>, Vec<_>) =
             scanned.kvs.into_iter().partition(|pair| pair.error.is_some());
@@ -79,7 +80,7 @@ impl TinyKv for TinyKvService {
     ) -> Result<Response<kvrpcpb::GetResponse>, Status> {
         let kv = self.kv.for_caller(&request);
         let answer = kv.kv_get(request.into_inner());
-        self.kv.times().timed(Method::KvGet, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::KvGet, pin!(answer)).await.into_unary()
     }
 
     async fn kv_scan(
@@ -88,7 +89,7 @@ impl TinyKv for TinyKvService {
     ) -> Result<Response<kvrpcpb::ScanResponse>, Status> {
         let kv = self.kv.for_caller(&request);
         let answer = kv.kv_scan(request.into_inner());
-        self.kv.times().timed(Method::KvScan, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::KvScan, pin!(answer)).await.into_unary()
     }
 
     async fn kv_prewrite(
@@ -100,7 +101,7 @@ impl TinyKv for TinyKvService {
             mutation.op = op_of_the_course(mutation.op);
         }
         let answer = self.kv.kv_prewrite(request);
-        self.kv.times().timed(Method::KvPrewrite, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::KvPrewrite, pin!(answer)).await.into_unary()
     }
 
     async fn kv_commit(
@@ -108,7 +109,7 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::CommitRequest>,
     ) -> Result<Response<kvrpcpb::CommitResponse>, Status> {
         let answer = self.kv.commit(request.into_inner(), self.on_missing);
-        self.kv.times().timed(Method::KvCommit, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::KvCommit, pin!(answer)).await.into_unary()
     }
 
     async fn kv_check_txn_status(
@@ -129,7 +130,7 @@ impl TinyKv for TinyKvService {
             },
             TtlRule::TinyKv,
         );
-        let status = self.kv.times().timed(Method::KvCheckTxnStatus, pin!(answer)).await;
+        let status = self.kv.times().timed(KvMethod::KvCheckTxnStatus, pin!(answer)).await;
         if let Some(error) = &status.error {
             // The course's answer has no place for it.
             return Err(Status::failed_precondition(format!("{error:?}")));
@@ -150,7 +151,7 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::BatchRollbackRequest>,
     ) -> Result<Response<kvrpcpb::BatchRollbackResponse>, Status> {
         let answer = self.kv.kv_batch_rollback(request.into_inner());
-        self.kv.times().timed(Method::KvBatchRollback, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::KvBatchRollback, pin!(answer)).await.into_unary()
     }
 
     async fn kv_resolve_lock(
@@ -159,7 +160,7 @@ impl TinyKv for TinyKvService {
     ) -> Result<Response<kvrpcpb::ResolveLockResponse>, Status> {
         let kv = self.kv.for_caller(&request);
         let answer = kv.kv_resolve_lock(request.into_inner());
-        self.kv.times().timed(Method::KvResolveLock, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::KvResolveLock, pin!(answer)).await.into_unary()
     }
 
     async fn coprocessor(
@@ -168,7 +169,7 @@ impl TinyKv for TinyKvService {
     ) -> Result<Response<coprocessor::Response>, Status> {
         let kv = self.kv.for_caller(&request);
         let answer = kv.coprocessor(request.into_inner());
-        self.kv.times().timed(Method::Coprocessor, pin!(answer)).await.into_unary()
+        self.kv.times().timed(KvMethod::Coprocessor, pin!(answer)).await.into_unary()
     }
 }
 
