@@ -154,7 +154,7 @@ impl StoreNode {
             let served = listen::serve(listener, Protocol::Http2, gate.clone(), process.acceptor());
             tasks.spawn(served);
         }
-        let place = Registrar::take(&placement, &store, &engine, &log, &cluster, start).await?;
+        let place = Registrar::register(&placement, &store, &engine, &log, &cluster, start).await?;
         let level = place.level();
 
         let addresses = Arc::new(placement.clone());
@@ -242,7 +242,7 @@ impl StoreNode {
         let (told, gc_placement) = (placement.clone(), placement.clone());
         let heartbeats = Heartbeats::start(placement, reporting, process, tasks);
         let interval = config.raftstore.pd_store_heartbeat_tick_interval;
-        tasks.spawn(place.keep(interval, forgotten, process.clone()));
+        tasks.spawn(place.keep_renewing(interval, forgotten, process.clone()));
         let hand_over = LeaderTransfer {
             heartbeats: heartbeats.clone(),
             is_leaving,

@@ -1,7 +1,7 @@
-//! What the scheduler wants done to a region, and splits, which need ids of the scheduler before they can be proposed.
+//! Runs the scheduler's operator steps, and splits, which need ids from the scheduler.
 //!
-//! Nothing here is remembered or repeated. Whoever asked asks again: the scheduler until a report shows that it was
-//! done, the store at its next look at the size of the region.
+//! Nothing is retried here. The scheduler repeats a step until a heartbeat shows its result, and the store asks again at its
+//! next split check.
 
 use std::{
     collections::BTreeSet,
@@ -10,12 +10,10 @@ use std::{
 };
 
 use raftstore::{SplitChild, store::RequestKind};
-use scheduler::{Instruction, Order, PeerChange, PeerChangeKind};
+use scheduler::Order;
+use store_control::operator::{self, Action};
 use tokio::runtime::Handle;
-use types::{
-    Bytes, Code, Peer, PeerRole, Region, RegionEpoch, RegionId,
-    limits::{SPLIT_REGIONS_MAX, SPLITS_UNDER_WAY_MAX},
-};
+use types::{Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_UNDER_WAY_MAX};
 
 use super::{Result, SchedulerClient, SchedulerError};
 
@@ -45,22 +43,16 @@ impl OperatorRunner {
 
     /// Does what the scheduler wants, if the region is still as it was when that was wanted.
     pub(crate) fn carry_out(&self, order: Order) {
-        if let Some(kind) = to_request(&order) {
-            return (self.inside.admin)(order.region, order.epoch, kind);
-        }
         let Order { region: id, epoch, instruction, .. } = order;
-        match instruction {
-            // The order names no peers, and those that the scheduler knows belong to its epoch.
-            Instruction::Split { keys } => self.begin_split(id, async move |inside| {
+        match operator::action(instruction) {
+            Some(Action::Submit(kind)) => (self.inside.admin)(id, epoch, kind),
+            Some(Action::SplitAt(keys)) => self.begin_split(id, async move |inside| {
                 match inside.placement.region_by_id(id).await? {
                     Some(region) if region.epoch == epoch => inside.split(region, keys).await,
                     _ => Ok(()),
                 }
             }),
-            // A joint state is left by itself.
-            Instruction::ChangePeer(_)
-            | Instruction::ChangePeers(_)
-            | Instruction::TransferLeader { .. } => {}
+            None => {}
         }
     }
 
@@ -93,9 +85,7 @@ impl OperatorRunner {
 impl Inside {
     /// Asks for ids and proposes a split at those of `keys` that lie inside of the region.
     async fn split(&self, region: Region, keys: Vec<Bytes>) -> Result<()> {
-        let is_inside = |key: &Bytes| region.range.start < key && region.range.contains(key);
-        let keys: BTreeSet<Bytes> = keys.into_iter().filter(is_inside).collect();
-        let keys: Vec<Bytes> = keys.into_iter().take(SPLIT_REGIONS_MAX as usize).collect();
+        let keys = operator::split_keys(&region, keys);
         if keys.is_empty() {
             return Ok(());
         }
@@ -109,7 +99,7 @@ impl Inside {
     }
 }
 
-/// The regions that a split of `region` at `keys`, [`SPLIT_REGIONS_MAX`] at most, makes; with ids of the scheduler.
+/// The regions that a split of `region` at `keys`, `SPLIT_REGIONS_MAX` at most, makes; with ids of the scheduler.
 pub(crate) async fn split_children(
     placement: &SchedulerClient,
     region: &Region,
@@ -127,39 +117,7 @@ pub(crate) async fn split_children(
         let message = format!("{count} new regions have {} ids", ids.len());
         return Err(SchedulerError::new(Code::Bug, message));
     }
-    let child = |(start, ids): (Bytes, scheduler::SplitIds)| SplitChild {
-        start,
-        region_id: ids.region,
-        peer_ids: ids.peers,
-    };
-    Ok(keys.into_iter().zip(ids).map(child).collect())
-}
-
-/// What an order asks of the store. `None` for a split at keys, which needs ids first, and for leaving a joint state,
-/// which the store does by itself.
-pub(crate) fn to_request(order: &Order) -> Option<RequestKind> {
-    match &order.instruction {
-        Instruction::ChangePeer(change) => {
-            Some(RequestKind::ChangeMembers { changes: vec![member_change(change)] })
-        }
-        Instruction::ChangePeers(changes) => {
-            let changes: Vec<_> = changes.iter().map(member_change).collect();
-            (!changes.is_empty()).then_some(RequestKind::ChangeMembers { changes })
-        }
-        Instruction::TransferLeader { to } => Some(RequestKind::TransferLeader { to: to.id }),
-        // The store looks for the middle, and asks for ids when it knows it.
-        Instruction::Split { keys } if keys.is_empty() => Some(RequestKind::SplitHalf),
-        Instruction::Split { .. } => None,
-    }
-}
-
-fn member_change(change: &PeerChange) -> (Option<PeerRole>, Peer) {
-    let role = match change.kind {
-        PeerChangeKind::Voter => Some(PeerRole::Voter),
-        PeerChangeKind::Learner => Some(PeerRole::Learner),
-        PeerChangeKind::Remove => None,
-    };
-    (role, change.peer)
+    Ok(operator::split_children(keys, ids))
 }
 
 impl fmt::Debug for OperatorRunner {

@@ -1,11 +1,10 @@
-//! The place of a store in its cluster: how it is taken at each start, and kept.
+//! Registers a store with the scheduler at each start, and renews the registration.
 //!
-//! Before it serves, a store says who and where it is, which feature level its program knows and which incarnation its data
-//! are ([`types::standing`]); the scheduler calls it back at its address meanwhile. Now and then it says so again. That is
-//! how it learns that the cluster's level was raised, and that another process has taken its place while it was cut off:
-//! then it stops. A scheduler that does not know the store any more, since its own data are older, gets to know it again.
+//! The store sends its id, address, supported feature level and the incarnation of its data ([`Registration`]). The scheduler
+//! calls the store back at that address. A renewal tells the store when the cluster's level was raised. The store stops if a
+//! renewal shows that another process has replaced it, and registers again if the scheduler has forgotten it.
 //!
-//! A scheduler that is older than these calls is asked in PD's way.
+//! A scheduler without these RPCs gets PD's `Bootstrap` and `PutStore` instead.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +20,9 @@ use rpc::{
 };
 use runtime::Rng;
 use storage::identity;
+use store_control::Registration;
 use tokio::sync::Notify;
-use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, Standing, limits};
+use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
 
@@ -31,7 +31,7 @@ use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
 const RESOLVE_ATTEMPTS: u32 = 30;
 const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// A store's place.
+/// Drives a store's [`Registration`] over RPC.
 #[derive(Debug)]
 pub(crate) struct Registrar {
     placement: SchedulerClient,
@@ -40,21 +40,17 @@ pub(crate) struct Registrar {
     api: ApiMode,
     /// What the store answers when it is called back.
     start: u64,
-    level: ClusterLevel,
-    /// `None`: the cluster's level has no incarnations.
-    standing: Option<Standing>,
-    /// When the newest incarnation was confirmed.
-    confirmed: Duration,
+    state: Registration,
     rng: Rng,
 }
 
 impl Registrar {
-    /// Takes the store's place in the cluster: clients must find it before it serves. `start` is what it answers when it is
+    /// Registers the store, so that clients can find it before it serves. `start` is what it answers when it is
     /// called back.
     ///
     /// # Errors
     /// The scheduler refuses the store, or does not answer; the store's data can't be read or written.
-    pub(crate) async fn take(
+    pub(crate) async fn register(
         placement: &SchedulerClient,
         store: &StoreMeta,
         engine: &Arc<dyn Engine>,
@@ -62,28 +58,24 @@ impl Registrar {
         cluster: &ClusterState,
         start: u64,
     ) -> Result<Registrar, StartError> {
-        let mut place = Registrar {
+        let mut registrar = Registrar {
             placement: placement.clone(),
             engine: Arc::clone(engine),
             store: store.clone(),
             api: cluster.api,
             start,
-            level: ClusterLevel::new(cluster.level),
-            standing: identity::load_standing(&**engine)?,
-            confirmed: Duration::ZERO,
+            state: Registration::load(&**engine, cluster.level)?,
             rng: Rng::from_entropy(),
         };
-        let mut had_place = false;
-        if let Some(standing) = &place.standing {
-            place.level.raise(standing.level);
-            had_place = standing.confirmed.is_some();
-        }
-        let first_regions = if had_place { Vec::new() } else { first_regions(&**engine, log)? };
-        place.begin_incarnation().await?;
+        let was_registered =
+            registrar.state.standing().is_some_and(|standing| standing.confirmed.is_some());
+        let first_regions =
+            if was_registered { Vec::new() } else { first_regions(&**engine, log)? };
+        registrar.begin_incarnation().await?;
         // The DNS record of a new machine may appear after its processes have started.
         let mut attempt = 1;
         loop {
-            match place.join(first_regions.clone()).await {
+            match registrar.join(first_regions.clone()).await {
                 Err(error) if is_unresolved(&error) && attempt < RESOLVE_ATTEMPTS => {
                     if attempt == 1 {
                         tracing::warn!(code = %error.code(), "waiting for this store's host name to resolve: {error}");
@@ -91,26 +83,24 @@ impl Registrar {
                     attempt += 1;
                     tokio::time::sleep(RESOLVE_PAUSE).await;
                 }
-                joined => return joined.map(|()| place),
+                joined => return joined.map(|()| registrar),
             }
         }
     }
 
     /// The cluster's level, as it is heard of.
     pub(crate) fn level(&self) -> ClusterLevel {
-        self.level.clone()
+        self.state.level().clone()
     }
 
     /// That of the store's data; 0 if the cluster's level has no such thing.
     pub(crate) fn incarnation(&self) -> u64 {
-        let newest = self.standing.as_ref().and_then(Standing::newest);
-        newest.map_or(0, |newest| newest.counter)
+        self.state.incarnation().map_or(0, |newest| newest.counter)
     }
 
-    /// Keeps the place: says every `interval` that the store is there, until the process drains, and asks for it again when
-    /// somebody notices that the scheduler has forgotten it. If that says that another one has the place, the process is
-    /// stopped.
-    pub(crate) async fn keep(
+    /// Renews the registration every `interval` until the process drains, and registers again when `forgotten` is notified.
+    /// Stops the process if another one has replaced this store.
+    pub(crate) async fn keep_renewing(
         mut self,
         interval: Duration,
         forgotten: Arc<Notify>,
@@ -137,7 +127,7 @@ impl Registrar {
         }
     }
 
-    /// Asks for the place.
+    /// Sends the registration.
     ///
     /// Two stores that begin at once may both hold first regions. The scheduler takes those of one; the other forgets its
     /// own, also after a crash in between: the scheduler does not know it then.
@@ -149,7 +139,7 @@ impl Registrar {
                 first_regions: first_regions.iter().map(convert::region_to_proto).collect(),
                 knows_level: FeatureLevel::NEWEST.0,
                 start: self.start,
-                standing: self.standing.as_ref().map(convert::standing_to_proto),
+                standing: self.state.standing().map(convert::standing_to_proto),
                 api_mode: Some(convert::api_mode_to_proto(self.api).into()),
             };
             match self.placement.join(request).await {
@@ -158,7 +148,8 @@ impl Registrar {
                     first_regions.clear();
                 }
                 Ok(answer) => {
-                    self.was_confirmed(answer.feature_level);
+                    let level = FeatureLevel::from_wire(answer.feature_level);
+                    log_level(self.state.on_registered(level), level);
                     return Ok(());
                 }
                 Err(error) if error.code == Code::Unsupported => {
@@ -169,7 +160,7 @@ impl Registrar {
         }
     }
 
-    /// Asks for the place in PD's way.
+    /// Registers with PD's RPCs.
     async fn join_by_pd(&self, first_regions: &[Region]) -> Result<(), StartError> {
         let (placement, store) = (&self.placement, &self.store);
         let is_first = !placement.is_bootstrapped().await?
@@ -188,53 +179,34 @@ impl Registrar {
     }
 
     async fn stay(&mut self, now: Duration) -> Result<(), StartError> {
-        let was_proposed = |standing: &Standing| !standing.proposed.is_empty();
-        let is_due = match &self.standing {
-            None => true,
-            // An answer that was lost: the same one is told again.
-            Some(standing) if was_proposed(standing) => false,
-            Some(_) => self.confirmed + limits::INCARNATION_INTERVAL <= now,
-        };
-        if is_due {
+        if self.state.is_due(now) {
             self.begin_incarnation().await?;
         }
         let request = internal::StayRequest {
             cluster_id: 0,
             store_id: self.store.id.0,
             knows_level: FeatureLevel::NEWEST.0,
-            standing: self.standing.as_ref().map(convert::standing_to_proto),
+            standing: self.state.standing().map(convert::standing_to_proto),
         };
         let answer = self.placement.stay(request).await?;
-        if self.standing.as_ref().is_some_and(was_proposed) {
-            self.confirmed = now;
-        }
-        self.was_confirmed(answer.feature_level);
+        let level = FeatureLevel::from_wire(answer.feature_level);
+        log_level(self.state.on_renewed(level, now), level);
         Ok(())
     }
 
-    fn was_confirmed(&mut self, level: u32) {
-        if let Some(standing) = &mut self.standing {
-            standing.confirm();
-        }
-        let level = FeatureLevel::from_wire(level);
-        if self.level.raise(level) {
-            tracing::info!(%level, "the cluster has a new feature level");
-        }
-    }
-
-    /// Begins a new incarnation of the data, durably, if the cluster's level has such a thing.
+    /// Begins a new incarnation on the blocking pool, because it needs an fsync.
     async fn begin_incarnation(&mut self) -> Result<(), StartError> {
-        let level = self.level.get();
-        if level < Standing::SINCE {
-            return Ok(());
-        }
-        let mut standing = self.standing.clone().unwrap_or_default();
-        standing.level = level;
-        standing.propose(self.rng.u64());
-        let (engine, written) = (Arc::clone(&self.engine), standing.clone());
-        blocking(move || identity::save_standing(&*engine, &written)).await?;
-        self.standing = Some(standing);
+        let (mut state, engine, number) =
+            (self.state.clone(), Arc::clone(&self.engine), self.rng.u64());
+        self.state =
+            blocking(move || state.begin_incarnation(&*engine, number).map(|()| state)).await?;
         Ok(())
+    }
+}
+
+fn log_level(is_new: bool, level: FeatureLevel) {
+    if is_new {
+        tracing::info!(%level, "the cluster has a new feature level");
     }
 }
 

@@ -18,7 +18,7 @@ use types::{Bytes, KeyRange, Peer, PeerRole, RegionEpoch, TimeStamp};
 
 use super::{
     heartbeats::{Heartbeats, Reporting},
-    operators::{OperatorRunner, to_request},
+    operators::OperatorRunner,
     *,
 };
 
@@ -309,33 +309,6 @@ async fn a_split_gets_ids_and_is_known_once_it_is_reported() {
     let stale = placement.ask_batch_split(&region(), 1).await.unwrap_err();
     assert_eq!(stale.code, Code::EpochNotMatch, "{stale}");
     running.stop().await;
-}
-
-#[test]
-fn orders_become_what_the_store_takes() {
-    let peer = |id, role| Peer { id: PeerId(id), store_id: StoreId(id), role };
-    let change = |kind, id, role| PeerChange { kind, peer: peer(id, role) };
-    let (voter, learner) = (PeerRole::Voter, PeerRole::Learner);
-    let promote = change(PeerChangeKind::Voter, 2, voter);
-    let demote = change(PeerChangeKind::Learner, 3, learner);
-    let remove = change(PeerChangeKind::Remove, 4, learner);
-    let changes = |instruction| match to_request(&order(instruction)) {
-        Some(RequestKind::ChangeMembers { changes }) => changes,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(changes(Instruction::ChangePeer(promote)), [(Some(voter), peer(2, voter))]);
-    assert_eq!(changes(Instruction::ChangePeer(remove)), [(None, peer(4, learner))]);
-    assert_eq!(
-        changes(Instruction::ChangePeers(vec![promote, demote])),
-        [(Some(voter), peer(2, voter)), (Some(learner), peer(3, learner))]
-    );
-    let transfer = to_request(&order(Instruction::TransferLeader { to: peer(5, voter) }));
-    assert!(matches!(transfer, Some(RequestKind::TransferLeader { to: PeerId(5) })));
-    // The store leaves a joint state by itself.
-    assert!(to_request(&order(Instruction::ChangePeers(Vec::new()))).is_none());
-    assert!(to_request(&order(Instruction::Split { keys: vec!["k".into()] })).is_none());
-    let half = to_request(&order(Instruction::Split { keys: Vec::new() }));
-    assert!(matches!(half, Some(RequestKind::SplitHalf)));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Members of the schedulers' group that are replaced, one after the other, while everything goes on.
 //!
 //! An operator sends a member away, or its machine loses its disk. The machine comes back with an empty one, and asks whoever
-//! leads to take it in, as `server/members/begin.rs` does it. What lives there then is a new member.
+//! leads to take it in, as `scheduler-server/members/join.rs` does it. What lives there then is a new member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

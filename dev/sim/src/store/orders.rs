@@ -1,14 +1,13 @@
-//! What stores and the scheduler tell each other, as the server's part of placement does it: reports and questions one way,
-//! orders and ids the other. Some of it gets lost.
+//! The simulated network between stores and the scheduler. It carries heartbeats, operator steps and ids, and loses some of
+//! them. [`store_control::operator`] decides what a store does for a step.
 
 use raftstore::{
-    RegionReport, SplitChild,
+    RegionReport,
     store::{Input as StoreInput, Request, RequestKind},
 };
-use scheduler::{
-    Answer, Instruction, LogPosition, Order, PeerChange, PeerChangeKind, RegionInfo, Scheduler,
-};
-use types::{Bytes, Peer, PeerRole, Region, RegionEpoch, RegionId, StoreId};
+use scheduler::{Answer, LogPosition, Order, RegionInfo, Scheduler};
+use store_control::operator::{self, Action};
+use types::{Bytes, Region, RegionEpoch, RegionId, StoreId};
 
 use super::{
     machine::{Hands, Process},
@@ -102,19 +101,15 @@ pub(super) fn split(
     region: Region,
     starts: Vec<Bytes>,
 ) -> Promise {
+    let starts = operator::split_keys(&region, starts);
     let Answer { value: ids, after } =
         core.ask_batch_split(&region, u32::try_from(starts.len()).ok()?).ok()?;
-    let child = |(start, ids): (Bytes, scheduler::SplitIds)| SplitChild {
-        start,
-        region_id: ids.region,
-        peer_ids: ids.peers,
-    };
     let all = |ids: &scheduler::SplitIds| {
         let of_peers = ids.peers.iter().map(|peer| peer.0);
         of_peers.chain([ids.region.0]).collect::<Vec<u64>>()
     };
     let given = ids.iter().flat_map(all).collect();
-    let children = starts.into_iter().zip(ids).map(child).collect();
+    let children = operator::split_children(starts, ids);
     let then = move |hands: &mut Hands<'_>| {
         hands.outside.judge.hears_ids(given);
         order(store, (region.id, region.epoch), RequestKind::Split { children }, hands);
@@ -139,29 +134,19 @@ pub(super) fn order(
 
 /// An order that is the scheduler's own idea.
 pub(super) fn deliver(given: Order, hands: &mut Hands<'_>) {
-    let kind = match given.instruction {
-        _ if !hands.outside.obeys => return,
-        Instruction::ChangePeer(change) => {
-            RequestKind::ChangeMembers { changes: vec![member(&change)] }
-        }
-        // A joint state is left by itself.
-        Instruction::ChangePeers(changes) if changes.is_empty() => return,
-        Instruction::ChangePeers(changes) => {
-            RequestKind::ChangeMembers { changes: changes.iter().map(member).collect() }
-        }
-        Instruction::TransferLeader { to } => RequestKind::TransferLeader { to: to.id },
-        // Nobody here asks the scheduler for one.
-        Instruction::Split { .. } => return,
+    let Order { region: id, epoch, leader, instruction } = given;
+    let Some(action) = operator::action(instruction).filter(|_| hands.outside.obeys) else {
+        return;
     };
     count("orders_of_the_scheduler");
-    order(given.leader.store_id, (given.region, given.epoch), kind, hands);
-}
-
-fn member(change: &PeerChange) -> (Option<PeerRole>, Peer) {
-    let role = match change.kind {
-        PeerChangeKind::Voter => Some(PeerRole::Voter),
-        PeerChangeKind::Learner => Some(PeerRole::Learner),
-        PeerChangeKind::Remove => None,
-    };
-    (role, change.peer)
+    match action {
+        Action::Submit(kind) => order(leader.store_id, (id, epoch), kind, hands),
+        Action::SplitAt(keys) => {
+            let question = move |core: &mut Scheduler, _| -> Promise {
+                let region = core.get_region_by_id(id).ok()?.value?.region.clone();
+                (region.epoch == epoch).then(|| split(core, leader.store_id, region, keys))?
+            };
+            ask(hands, Box::new(question));
+        }
+    }
 }

@@ -1,13 +1,12 @@
-//! The place of a store in its cluster, as `server/placement/place.rs` has it: it is taken at each start, before the store
-//! serves, and kept with new incarnations of the data. Whoever starts a copy of a store's folder asks for a place as well, and
-//! must not get it.
+//! Drives each store's [`Registration`] in the simulated cluster. Copies of a store's directory also try to register, and the
+//! scheduler must reject them.
 
 use raftstore::store::Input as StoreInput;
 use runtime::Rng;
 use scheduler::{
     Answer, ClusterConfig, Error, Found, Joining, Record, Scheduler, Store, StoreStats, There,
 };
-use storage::identity;
+use store_control::Registration;
 use types::{FeatureLevel, Incarnation, Standing, StoreId, standing::Verdict};
 
 use super::{
@@ -50,9 +49,8 @@ impl Copies {
     pub(super) fn start(&self, world: &mut World, rng: &mut Rng) {
         for (claimant, disks) in &self.0 {
             if rng.chance(0.1) {
-                let mut standing = standing(disks);
-                begin_incarnation(disks, &mut standing, rng);
-                let mut joining = joining(claimant.store, world.len(), Some(standing));
+                let standing = begin_incarnation(disks, &mut load(disks), rng);
+                let mut joining = joining(claimant.store, world.len(), standing);
                 joining.found.runs_elsewhere = world.answers(claimant);
                 world.claim(*claimant, joining);
             }
@@ -77,17 +75,15 @@ pub(super) fn joining(store: StoreId, machine: MachineId, standing: Option<Stand
     }
 }
 
-/// What data remember of their standing.
-pub(super) fn standing(disks: &Disks) -> Standing {
-    let found = identity::load_standing(&*disks.engine).expect("the memory engine can be read");
-    found.unwrap_or_default()
+/// Reads the registration state of a store.
+pub(super) fn load(disks: &Disks) -> Registration {
+    Registration::load(&*disks.engine, FeatureLevel::NEWEST).expect("the memory engine can be read")
 }
 
-/// Begins a new incarnation of data, durably.
-fn begin_incarnation(disks: &Disks, standing: &mut Standing, rng: &mut Rng) {
-    standing.level = FeatureLevel::NEWEST;
-    standing.propose(rng.u64());
-    identity::save_standing(&*disks.engine, standing).expect("the memory engine can be written");
+/// Begins a new incarnation of a store's data, and returns the state to send to the scheduler.
+fn begin_incarnation(disks: &Disks, state: &mut Registration, rng: &mut Rng) -> Option<Standing> {
+    state.begin_incarnation(&*disks.engine, rng.u64()).expect("the memory engine can be written");
+    state.standing().cloned()
 }
 
 impl World {
@@ -95,9 +91,9 @@ impl World {
     pub(super) fn want_place(&mut self, machine: MachineId) {
         if !self.outside.waiting.contains_key(&machine) {
             let mut rng = self.fork_rng(machine);
-            let mut standing = standing(self.disk(machine));
-            begin_incarnation(self.disk(machine), &mut standing, &mut rng);
-            let joining = joining(self.outside.stores[machine], machine, Some(standing));
+            let disks = self.disk(machine);
+            let standing = begin_incarnation(disks, &mut load(disks), &mut rng);
+            let joining = joining(self.outside.stores[machine], machine, standing);
             self.outside.waiting.insert(machine, joining);
         }
         self.ask_for_place(machine);
@@ -160,23 +156,23 @@ impl StoreProcess {
     /// been started, what it has seen.
     pub(super) fn beat(&mut self, hands: &mut Hands<'_>) {
         let (store_id, machine, life) = (self.store_id, hands.machine(), hands.life());
-        if self.standing.proposed.is_empty() && hands.rng.chance(INCARNATIONS) {
-            begin_incarnation(hands.disk, &mut self.standing, hands.rng);
+        if !self.registration.is_pending() && hands.rng.chance(INCARNATIONS) {
+            begin_incarnation(hands.disk, &mut self.registration, hands.rng);
         }
         let is_known = hands.outside.greeted.contains(&store_id);
         let seen = if is_known { None } else { self.storage.seen().ok() };
-        let (standing, is_greeting) = (self.standing.clone(), seen.is_some());
-        let (newest, is_new) = (standing.newest(), !standing.proposed.is_empty());
+        let (standing, is_greeting) = (self.registration.standing().cloned(), seen.is_some());
+        let (newest, is_new) = (self.registration.incarnation(), self.registration.is_pending());
         let stats =
             StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
         let question: Question<Process> = Box::new(move |core, now| {
             if let Some(seen) = seen {
                 let _ = core.store_has_seen(now, store_id, seen).ok()?;
             }
-            let mut kept = core.stay(store_id, FeatureLevel::NEWEST, Some(standing.clone()));
+            let mut kept = core.stay(store_id, FeatureLevel::NEWEST, standing.clone());
             if matches!(kept, Err(Error::StoreNotFound { .. })) {
                 // Its data are from before the store came.
-                let joining = joining(store_id, machine, Some(standing));
+                let joining = joining(store_id, machine, standing);
                 let joined = core.join(joining, ClusterConfig::default());
                 kept = joined.map(|Answer { after, .. }| Answer { value: (), after });
             }

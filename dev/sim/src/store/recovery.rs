@@ -1,5 +1,5 @@
 //! An operator who has lost stores for good, and with them most replicas of some regions: he gives the stores up, and has the
-//! regions brought back, as `server/recovery/majorities.rs` does it.
+//! regions brought back, as `scheduler-server/recovery/quorum_loss.rs` does it.
 
 use std::collections::BTreeSet;
 

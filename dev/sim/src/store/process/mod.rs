@@ -24,12 +24,9 @@ use raftstore::{
 };
 use runtime::{Clock, Fs, Rng, sim::SimClock};
 use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
-use types::{ApiMode, ClusterId, KeyMode, Standing, StoreId};
+use store_control::Registration;
+use types::{ApiMode, ClusterId, FeatureLevel, KeyMode, StoreId};
 
-pub(super) use self::{
-    event::{Event, Letter},
-    txns::FIRST_TOKEN,
-};
 use super::{
     command::Kv,
     machine::{Answer, Disks, Hands, Mail, fails},
@@ -41,6 +38,11 @@ use super::{
 use crate::{
     scheduler::EPOCH,
     world::{Rest, Time, network::exponential},
+};
+
+pub(super) use self::{
+    event::{Event, Letter},
+    txns::FIRST_TOKEN,
 };
 
 /// Microseconds for which a store reads its mail, on the average, and how often it reads more than one piece at once, in
@@ -91,8 +93,7 @@ pub(super) struct StoreProcess {
     reads_mail: bool,
     /// Snapshots that are being sent.
     sends: usize,
-    /// What it remembers of its standing with the scheduler.
-    pub(super) standing: Standing,
+    pub(super) registration: Registration,
     /// The request path of transactions, its end at the store, and who is on the way.
     pub(super) storage: Storage,
     driver: Driver,
@@ -141,8 +142,8 @@ impl StoreProcess {
         };
         let shown = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, shown, driven, storage_options);
-        let mut standing = place::standing(disks);
-        standing.confirm();
+        let mut registration = place::load(disks);
+        registration.on_registered(FeatureLevel::NEWEST);
         let machine = Kv { padding: options.padding, entries, history: outside.history.clone() };
         Ok(StoreProcess {
             store_id,
@@ -163,7 +164,7 @@ impl StoreProcess {
             missed_ticks: 0,
             reads_mail: false,
             sends: 0,
-            standing,
+            registration,
             storage,
             driver,
             futures: Tasks::default(),
@@ -259,8 +260,8 @@ impl StoreProcess {
                 self.input(Input::Request(*request), hands)
             }
             Event::Stays(Ok(newest)) => {
-                if self.standing.newest() == newest {
-                    self.standing.confirm();
+                if self.registration.incarnation() == newest {
+                    self.registration.on_registered(FeatureLevel::NEWEST);
                 }
                 Ok(())
             }

@@ -1,0 +1,97 @@
+//! Translates the scheduler's operator steps into requests to the raftstore.
+
+use std::collections::BTreeSet;
+
+use raftstore::{SplitChild, store::RequestKind};
+use scheduler::{Instruction, PeerChange, PeerChangeKind, SplitIds};
+use types::{Bytes, Peer, PeerRole, Region, limits::SPLIT_REGIONS_MAX};
+
+/// What the leader of a region does for an operator step.
+#[derive(Debug)]
+pub enum Action {
+    /// Submit this request with the step's epoch.
+    Submit(RequestKind),
+    /// Split at these keys. The step names no peers, so the driver fetches the region from the scheduler and drops the step if
+    /// the epoch differs. It then calls [`split_keys`], asks for ids, and submits the [`split_children`].
+    SplitAt(Vec<Bytes>),
+}
+
+/// The action for an operator step. Leaving a joint state needs none, because the raftstore does that by itself.
+pub fn action(instruction: Instruction) -> Option<Action> {
+    Some(Action::Submit(match instruction {
+        Instruction::ChangePeer(change) => {
+            RequestKind::ChangeMembers { changes: vec![member_change(&change)] }
+        }
+        Instruction::ChangePeers(changes) if changes.is_empty() => return None,
+        Instruction::ChangePeers(changes) => {
+            RequestKind::ChangeMembers { changes: changes.iter().map(member_change).collect() }
+        }
+        Instruction::TransferLeader { to } => RequestKind::TransferLeader { to: to.id },
+        // The raftstore finds the middle key and then asks for ids.
+        Instruction::Split { keys } if keys.is_empty() => RequestKind::SplitHalf,
+        Instruction::Split { keys } => return Some(Action::SplitAt(keys)),
+    }))
+}
+
+/// The keys that can split `region`, sorted and distinct. Returns at most [`SPLIT_REGIONS_MAX`].
+pub fn split_keys(region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
+    let is_inside = |key: &Bytes| region.range.start < key && region.range.contains(key);
+    let keys: BTreeSet<Bytes> = keys.into_iter().filter(is_inside).collect();
+    keys.into_iter().take(SPLIT_REGIONS_MAX as usize).collect()
+}
+
+/// Pairs each split key with the ids that the scheduler allocated for its new region.
+pub fn split_children(keys: Vec<Bytes>, ids: Vec<SplitIds>) -> Vec<SplitChild> {
+    let child = |(start, ids): (Bytes, SplitIds)| SplitChild {
+        start,
+        region_id: ids.region,
+        peer_ids: ids.peers,
+    };
+    keys.into_iter().zip(ids).map(child).collect()
+}
+
+fn member_change(change: &PeerChange) -> (Option<PeerRole>, Peer) {
+    let role = match change.kind {
+        PeerChangeKind::Voter => Some(PeerRole::Voter),
+        PeerChangeKind::Learner => Some(PeerRole::Learner),
+        PeerChangeKind::Remove => None,
+    };
+    (role, change.peer)
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{PeerId, StoreId};
+
+    use super::*;
+
+    #[test]
+    fn operator_steps_become_requests() {
+        let (voter, learner) = (PeerRole::Voter, PeerRole::Learner);
+        let peer = |id, role| Peer { id: PeerId(id), store_id: StoreId(id), role };
+        let change = |kind, id, role| PeerChange { kind, peer: peer(id, role) };
+        let promote = change(PeerChangeKind::Voter, 2, voter);
+        let demote = change(PeerChangeKind::Learner, 3, learner);
+        let remove = change(PeerChangeKind::Remove, 4, learner);
+        let changes = |instruction| match action(instruction) {
+            Some(Action::Submit(RequestKind::ChangeMembers { changes })) => changes,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(changes(Instruction::ChangePeer(promote)), [(Some(voter), peer(2, voter))]);
+        assert_eq!(changes(Instruction::ChangePeer(remove)), [(None, peer(4, learner))]);
+        assert_eq!(
+            changes(Instruction::ChangePeers(vec![promote, demote])),
+            [(Some(voter), peer(2, voter)), (Some(learner), peer(3, learner))]
+        );
+        let transfer = action(Instruction::TransferLeader { to: peer(5, voter) });
+        assert!(matches!(
+            transfer,
+            Some(Action::Submit(RequestKind::TransferLeader { to: PeerId(5) }))
+        ));
+        assert!(action(Instruction::ChangePeers(Vec::new())).is_none());
+        let at_key = action(Instruction::Split { keys: vec!["k".into()] });
+        assert!(matches!(at_key, Some(Action::SplitAt(keys)) if keys == ["k"]));
+        let half = action(Instruction::Split { keys: Vec::new() });
+        assert!(matches!(half, Some(Action::Submit(RequestKind::SplitHalf))));
+    }
+}
