@@ -377,9 +377,10 @@ impl Layers {
 
     /// What was set, without the checks that a server needs.
     pub(super) fn into_config(self) -> Result<Config, LoadError> {
-        match self.errors.is_empty() {
-            true => Ok(self.config),
-            false => Err(LoadError { problems: self.errors }),
+        if self.errors.is_empty() {
+            Ok(self.config)
+        } else {
+            Err(LoadError { problems: self.errors })
         }
     }
 

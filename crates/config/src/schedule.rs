@@ -73,9 +73,10 @@ impl ScheduleSettings {
             max_snapshot_count: u32::try_from(max_snapshot_count).unwrap_or(u32::MAX),
             max_pending_peer_count: max_pending_peer_count as u64,
             low_space_ratio,
-            change_style: match enable_joint_consensus {
-                true => ChangeStyle::Joint,
-                false => ChangeStyle::OneByOne,
+            change_style: if enable_joint_consensus {
+                ChangeStyle::Joint
+            } else {
+                ChangeStyle::OneByOne
             },
             ..schedule.clone()
         };

@@ -68,7 +68,8 @@ impl Finding {
 /// What makes a configuration unusable.
 pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Finding> {
     let mut found = Vec::new();
-    addresses(config, machine, roles, &mut found);
+    listen_addresses(config, roles, &mut found);
+    dialed_addresses(config, machine, &mut found);
 
     if config.node.data_dir.as_os_str().is_empty() {
         found.push(
@@ -104,6 +105,27 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         let message = format!("is not between 1 and {REPLICAS_MAX}");
         found.push(Finding::invalid("replication.max-replicas", message));
     }
+    intervals(config, &mut found);
+    if config.readpool.max_tasks_per_worker == 0 {
+        let what = "is 0: no long read could wait for a thread";
+        found.push(Finding::invalid("readpool.unified.max-tasks-per-worker", what));
+    }
+    for (setting, count, max) in [
+        ("node.stores", config.node.stores, STORES_MAX),
+        ("node.schedulers", config.node.schedulers, SCHEDULERS_MAX),
+    ] {
+        if !(1..=max).contains(&count) {
+            found.push(Finding::invalid(
+                setting,
+                format_args!("is {count}, which is not 1 to {max}"),
+            ));
+        }
+    }
+    replication(config, &mut found);
+    found
+}
+
+fn intervals(config: &Config, found: &mut Vec<Finding>) {
     for (setting, interval) in [
         ("storage.ttl-check-poll-interval", config.storage.ttl_check_poll_interval),
         ("gc.poll-safe-point-interval", config.gc.poll_safe_point_interval),
@@ -135,23 +157,6 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
             found.push(Finding::invalid(setting, "is shorter than 10ms, and not 0s"));
         }
     }
-    if config.readpool.max_tasks_per_worker == 0 {
-        let what = "is 0: no long read could wait for a thread";
-        found.push(Finding::invalid("readpool.unified.max-tasks-per-worker", what));
-    }
-    for (setting, count, max) in [
-        ("node.stores", config.node.stores, STORES_MAX),
-        ("node.schedulers", config.node.schedulers, SCHEDULERS_MAX),
-    ] {
-        if !(1..=max).contains(&count) {
-            found.push(Finding::invalid(
-                setting,
-                format_args!("is {count}, which is not 1 to {max}"),
-            ));
-        }
-    }
-    replication(config, &mut found);
-    found
 }
 
 fn replication(config: &Config, found: &mut Vec<Finding>) {
@@ -205,7 +210,8 @@ fn security(config: &Config, found: &mut Vec<Finding>) {
     }
 }
 
-fn addresses(config: &Config, machine: &Machine, roles: Roles, found: &mut Vec<Finding>) {
+/// Checks that the listen addresses are valid and do not clash.
+fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
     let mut listeners: Vec<(&'static str, Address)> = Vec::new();
     let mut listen = |setting: &'static str, text: &str, found: &mut Vec<Finding>| match text
         .parse::<Address>()
@@ -235,7 +241,10 @@ fn addresses(config: &Config, machine: &Machine, roles: Roles, found: &mut Vec<F
             listen("server.status-addr", &config.server.status_addr, found);
         }
     }
+}
 
+/// Checks the addresses that other nodes dial.
+fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>) {
     for (setting, flag, text) in [
         (
             "scheduler.advertise-addr",

@@ -97,31 +97,8 @@ impl SchedulerNode {
         tasks.spawn(push_orders(pd.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
         let internal = PlacementService::new(scheduler.clone(), pd.clone(), own.clone());
-        let majorities = QuorumRecovery::new(scheduler.clone(), process);
-        tasks.spawn(majorities.clone().run(process.clone()));
-        let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
-        let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
-        gate.open(SchedulerMux {
-            pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
-            keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
-            meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id)),
-            etcd_kv: KvServer::new(EtcdService::new(pd.clone())),
-            etcd_cluster: ClusterServer::new(EtcdService::new(pd.clone())),
-            placement: PlacementServer::new(internal.clone()),
-            recovery: RegionsRecoveryServer::new(RegionsRecoveryService(majorities.clone())),
-            members: MembersServer::new(MembersService::new(own.clone(), process.phase()))
-                .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
-            health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
-            http: http_api::router(probes, pd.clone(), majorities),
-            forward: Forward::new(pd.clone()),
-        });
-        let (stopper, watched) = (process.clone(), scheduler.clone());
-        tasks.spawn(async move {
-            tokio::select! {
-                error = watched.stopped() => stopper.stop(StopCause { code: error.code(), message: error.to_string() }),
-                () = listen::until_draining(stopper.phase()) => {}
-            }
-        });
+        gate.open(services(&pd, &internal, &own, process, tasks));
+        tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
         let local = Arc::new(local_scheduler(pd, internal, own.clone()));
         Ok(SchedulerNode { addr, address, scheduler, own, local })
     }
@@ -173,6 +150,43 @@ impl SchedulerNode {
     }
 }
 
+/// Builds the services of the scheduler's port, and spawns the task that recovers from quorum loss.
+fn services(
+    pd: &PdService,
+    internal: &PlacementService,
+    own: &Own,
+    process: &Process,
+    tasks: &mut JoinSet<()>,
+) -> SchedulerMux {
+    let (scheduler, cluster_id) = (pd.scheduler(), pd.cluster_id());
+    let recovery = QuorumRecovery::new(scheduler.clone(), process);
+    tasks.spawn(recovery.clone().run(process.clone()));
+    let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
+    let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
+    SchedulerMux {
+        pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
+        keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
+        meta_storage: MetaStorageServer::new(MetaStorageService(cluster_id)),
+        etcd_kv: KvServer::new(EtcdService::new(pd.clone())),
+        etcd_cluster: ClusterServer::new(EtcdService::new(pd.clone())),
+        placement: PlacementServer::new(internal.clone()),
+        recovery: RegionsRecoveryServer::new(RegionsRecoveryService(recovery.clone())),
+        members: MembersServer::new(MembersService::new(own.clone(), process.phase()))
+            .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
+        health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
+        http: http_api::router(probes, pd.clone(), recovery),
+        forward: Forward::new(pd.clone()),
+    }
+}
+
+/// Stops the process when the scheduler fails.
+async fn stop_on_failure(scheduler: SchedulerHandle, process: Process) {
+    tokio::select! {
+        error = scheduler.stopped() => process.stop(StopCause { code: error.code(), message: error.to_string() }),
+        () = listen::until_draining(process.phase()) => {}
+    }
+}
+
 /// Exposes a member's services to the stores of the same process.
 fn local_scheduler(pd: PdService, internal: PlacementService, own: Own) -> LocalScheduler {
     LocalScheduler {
@@ -201,10 +215,8 @@ async fn open(
     (options.restore, options.carrier) = (restore_placement, carrier);
     options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
     options.learns = !config.keeps_nothing();
-    let fs: Arc<dyn Fs> = match config.keeps_nothing() {
-        true => Arc::new(SimFs::new()),
-        false => process.fs.clone(),
-    };
+    let fs: Arc<dyn Fs> =
+        if config.keeps_nothing() { Arc::new(SimFs::new()) } else { process.fs.clone() };
     let (clock, data) = (process.clock.clone(), config.node.data_dir.clone());
     let dir = match nth {
         0 => data.join("scheduler"),

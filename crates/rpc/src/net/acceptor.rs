@@ -249,10 +249,7 @@ pub fn space_of<Q: InSpace>(request: &tonic::Request<Q>) -> Result<Option<Space>
     let Some((caller, space)) = caller.and_then(|caller| Some((caller, caller.space()?))) else {
         return Ok(None);
     };
-    match request.get_ref().is_in(&space) {
-        true => Ok(Some(space)),
-        false => Err(caller.refuse_keys(&space)),
-    }
+    if request.get_ref().is_in(&space) { Ok(Some(space)) } else { Err(caller.refuse_keys(&space)) }
 }
 
 /// Says in a request that is about to be passed on who has sent it. Without that the next node would look at the rights of

@@ -22,10 +22,7 @@ pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Paramete
         .filter(|(name, _)| name == "state")
         .map(|(_, value)| value.parse().map_err(|_| Refused::bad_request("state is a number")))
         .collect::<Result<_, _>>()?;
-    let filter = match wanted.is_empty() {
-        true => StoreFilter::ExceptTombstone,
-        false => StoreFilter::All,
-    };
+    let filter = if wanted.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
     let stores = ask(&pd, move |scheduler, now| {
         let stores = scheduler.all_stores(filter)?;
         let shown = stores

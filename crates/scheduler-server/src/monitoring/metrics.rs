@@ -66,6 +66,68 @@ impl ClusterMetrics {
         asked.now_or_never()?.ok()
     }
 
+    /// Encodes the metrics of this member.
+    fn encode_member(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        // Every member exports this one, whether or not it leads.
+        let is_leader = f64::from(self.scheduler.check_leads().is_ok());
+        gauges(
+            encoder,
+            "tinykv_scheduler_is_leader",
+            "1 if this scheduler is the leader and serves requests, else 0",
+            [(Vec::new(), is_leader)],
+        )?;
+        if let Some(last_ms) = self.ask(|scheduler, _| Ok(scheduler.last_backup_ms())) {
+            gauges(
+                encoder,
+                "tinykv_backup_last_success_timestamp_seconds",
+                "Unix time at which the last backup completed, or 0 if none has",
+                [(Vec::new(), (last_ms.unwrap_or(0) / 1000) as f64)],
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Encodes the metrics of each store.
+    fn encode_stores(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        stores: &[&StoreInfo],
+        now: Duration,
+    ) -> fmt::Result {
+        let of_store = |info: &StoreInfo| {
+            vec![("address", info.store.address.clone()), ("store", info.store.id.to_string())]
+        };
+        let status = stores.iter().flat_map(|info| {
+            let stats = info.stats.clone().unwrap_or_default();
+            let value = move |(name, value): (&str, u64)| {
+                let mut labels = of_store(info);
+                labels.push(("type", name.to_owned()));
+                (labels, value as f64)
+            };
+            let values = [
+                ("region_count", info.regions.regions),
+                ("leader_count", info.regions.leaders),
+                ("region_size", info.regions.region_bytes >> 20),
+                ("leader_size", info.regions.leader_bytes >> 20),
+                ("store_capacity", stats.capacity),
+                ("store_available", stats.available),
+                ("store_used", stats.used),
+            ];
+            values.map(value)
+        });
+        gauges(encoder, "pd_scheduler_store_status", "What each store has", status)?;
+        let silence = stores.iter().map(|info| {
+            let heard = info.last_heartbeat.map_or(self.began, |heard| heard.monotonic);
+            (of_store(info), now.saturating_sub(heard).as_secs_f64())
+        });
+        gauges(
+            encoder,
+            "tinykv_scheduler_store_silence_seconds",
+            "Time since the last heartbeat of each store",
+            silence,
+        )
+    }
+
     fn regions(&self, stores: &Stores) -> Regions {
         let mut regions = Regions::default();
         let mut rest = KeyRange::all();
@@ -82,6 +144,32 @@ impl ClusterMetrics {
 }
 
 impl Regions {
+    fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        gauges(
+            encoder,
+            "pd_regions_status",
+            "Regions in trouble, by what it is",
+            [
+                (kind("miss-peer-region-count"), self.missing as f64),
+                (kind("extra-peer-region-count"), self.extra as f64),
+                (kind("down-peer-region-count"), self.down as f64),
+                (kind("pending-peer-region-count"), self.pending as f64),
+                (kind("learner-peer-region-count"), self.learning as f64),
+                (kind("offline-peer-region-count"), self.leaving as f64),
+                (kind("empty-region-count"), self.empty as f64),
+            ],
+        )?;
+        gauges(
+            encoder,
+            "tinykv_scheduler_regions_unavailable",
+            "Regions whose keys can't be read or written, by what is missing",
+            [
+                (vec![("missing", "leader".to_owned())], self.leaderless as f64),
+                (vec![("missing", "majority".to_owned())], self.without_majority as f64),
+            ],
+        )
+    }
+
     fn count(&mut self, info: &RegionInfo, stores: &Stores) {
         let &Stores { replicas, ref present, ref leaving } = stores;
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
@@ -112,24 +200,14 @@ impl Regions {
     }
 }
 
+/// The label `type` with the value `name`.
+fn kind(name: &str) -> Vec<(&'static str, String)> {
+    vec![("type", name.to_owned())]
+}
+
 impl Collector for ClusterMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        // Every member exports this one, whether or not it leads.
-        let is_leader = f64::from(self.scheduler.check_leads().is_ok());
-        gauges(
-            &mut encoder,
-            "tinykv_scheduler_is_leader",
-            "1 if this scheduler is the leader and serves requests, else 0",
-            [(Vec::new(), is_leader)],
-        )?;
-        if let Some(last_ms) = self.ask(|scheduler, _| Ok(scheduler.last_backup_ms())) {
-            gauges(
-                &mut encoder,
-                "tinykv_backup_last_success_timestamp_seconds",
-                "Unix time at which the last backup completed, or 0 if none has",
-                [(Vec::new(), (last_ms.unwrap_or(0) / 1000) as f64)],
-            )?;
-        }
+        self.encode_member(&mut encoder)?;
         let asked = self.ask(|scheduler, now| {
             let stores = scheduler.all_stores(StoreFilter::All)?.value;
             let replicas = scheduler.cluster_config()?.value.max_peer_count;
@@ -158,7 +236,6 @@ impl Collector for ClusterMetrics {
         let space =
             |of: fn(&scheduler::StoreStats) -> u64| disks.clone().map(of).sum::<u64>() as f64;
         let low = disks.clone().filter(|stats| config.is_low_on_space(stats)).count();
-        let kind = |name: &str| vec![("type", name.to_owned())];
         gauges(
             &mut encoder,
             "pd_cluster_status",
@@ -176,61 +253,8 @@ impl Collector for ClusterMetrics {
                 (kind("storage_size"), space(|stats| stats.used)),
             ],
         )?;
-        gauges(
-            &mut encoder,
-            "pd_regions_status",
-            "Regions in trouble, by what it is",
-            [
-                (kind("miss-peer-region-count"), regions.missing as f64),
-                (kind("extra-peer-region-count"), regions.extra as f64),
-                (kind("down-peer-region-count"), regions.down as f64),
-                (kind("pending-peer-region-count"), regions.pending as f64),
-                (kind("learner-peer-region-count"), regions.learning as f64),
-                (kind("offline-peer-region-count"), regions.leaving as f64),
-                (kind("empty-region-count"), regions.empty as f64),
-            ],
-        )?;
-        gauges(
-            &mut encoder,
-            "tinykv_scheduler_regions_unavailable",
-            "Regions whose keys can't be read or written, by what is missing",
-            [
-                (vec![("missing", "leader".to_owned())], regions.leaderless as f64),
-                (vec![("missing", "majority".to_owned())], regions.without_majority as f64),
-            ],
-        )?;
-        let of_store = |info: &StoreInfo| {
-            vec![("address", info.store.address.clone()), ("store", info.store.id.to_string())]
-        };
-        let status = living.clone().flat_map(|info| {
-            let stats = info.stats.clone().unwrap_or_default();
-            let value = move |(name, value): (&str, u64)| {
-                let mut labels = of_store(info);
-                labels.push(("type", name.to_owned()));
-                (labels, value as f64)
-            };
-            let values = [
-                ("region_count", info.regions.regions),
-                ("leader_count", info.regions.leaders),
-                ("region_size", info.regions.region_bytes >> 20),
-                ("leader_size", info.regions.leader_bytes >> 20),
-                ("store_capacity", stats.capacity),
-                ("store_available", stats.available),
-                ("store_used", stats.used),
-            ];
-            values.map(value)
-        });
-        gauges(&mut encoder, "pd_scheduler_store_status", "What each store has", status)?;
-        let silence = living.map(|info| {
-            let heard = info.last_heartbeat.map_or(self.began, |heard| heard.monotonic);
-            (of_store(info), now.saturating_sub(heard).as_secs_f64())
-        });
-        gauges(
-            &mut encoder,
-            "tinykv_scheduler_store_silence_seconds",
-            "Time since the last heartbeat of each store",
-            silence,
-        )
+        regions.encode(&mut encoder)?;
+        self.encode_stores(&mut encoder, &living.collect::<Vec<_>>(), now)
     }
 }
 

@@ -195,10 +195,7 @@ impl Source for Rows<'_> {
 
     fn get(&mut self, key: &[u8]) -> coprocessor::Result<Option<Bytes>> {
         let key = self.whole(key);
-        match self.keys.contains(&key) {
-            true => Ok(self.read.get(self.snapshot, &key)?),
-            false => Ok(None),
-        }
+        if self.keys.contains(&key) { Ok(self.read.get(self.snapshot, &key)?) } else { Ok(None) }
     }
 }
 

@@ -97,9 +97,10 @@ impl KvService {
     /// Cuts a region at keys that lie in it, and answers what has come of it. Its own first key is passed over.
     pub(crate) async fn split_region(&self, request: SplitRegionRequest) -> SplitRegionResponse {
         let context = context(request.context.as_ref());
-        let keys = match request.split_keys.is_empty() {
-            true => vec![request.split_key],
-            false => request.split_keys,
+        let keys = if request.split_keys.is_empty() {
+            vec![request.split_key]
+        } else {
+            request.split_keys
         };
         if keys.iter().any(Bytes::is_empty) {
             let error = Error::InvalidRequest("an empty key is no key to split at".to_owned());

@@ -53,9 +53,10 @@ impl Allowed<'_> {
     /// # Errors
     /// It may not, and returns this error.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), engine::Error> {
-        match (self.goes_on)() && self.growth.grow(bytes) {
-            true => Ok(()),
-            false => Err(engine::Error::Interrupted),
+        if (self.goes_on)() && self.growth.grow(bytes) {
+            Ok(())
+        } else {
+            Err(engine::Error::Interrupted)
         }
     }
 

@@ -1,6 +1,10 @@
 //! The data of a store: its folder, engine, Raft log and snapshots, and who it is.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use config::{ApiModeSource, Config, EngineKind, StartError, SyncMode, bytes};
 use engine::{
@@ -163,20 +167,7 @@ async fn open_engine(
         EngineKind::RocksDb => Kind::RocksDb,
     };
     let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };
-    let memtable_bytes = memtable_bytes(config.memory.memtables().0, capacity);
-    let options = engine::Options {
-        cache_bytes: config.memory.block_cache(config.node.stores).0,
-        row_cache_bytes: config.memory.row_cache(config.node.stores).0,
-        memtable_bytes,
-        // As much is in the trees of writes that wait for each other.
-        memtables_bytes: config.memory.memtables().0 / 2,
-        table_bytes: config.memory.table().0,
-        worker_threads: config.memory.merges(),
-        // The Raft log repeats what a crash takes.
-        write_buffer_bytes: memtable_bytes,
-        table_bytes_per_second: config.rocksdb.rate_bytes_per_sec.0,
-        ..engine::Options::default()
-    };
+    let options = engine_options(config, capacity);
     if kind == Kind::Memory {
         let engine = engine::open(kind, &path, &options)?;
         let ident = new_identity(&*engine, placement, cluster).await?;
@@ -190,26 +181,7 @@ async fn open_engine(
     })
     .await?;
     if locked.is_new() {
-        let ident = match identity::load(&*engine)? {
-            // A creation that was cut short just before its last step, or FORMAT was removed: never begin again over
-            // what may be data.
-            Some(found)
-                if found.ident.cluster_id == cluster.cluster_id
-                    && found.ident.api == cluster.api =>
-            {
-                found.ident
-            }
-            Some(found) => {
-                let message = format!(
-                    "{} has no FORMAT file, but its engine holds store {} of cluster {}",
-                    locked.path().display(),
-                    found.ident.store_id,
-                    found.ident.cluster_id
-                );
-                return Err(StartError::new(Code::DataDirMismatch, message));
-            }
-            None => new_identity(&*engine, placement, cluster).await?,
-        };
+        let ident = identity_for_new_dir(&*engine, placement, cluster, locked.path()).await?;
         let owner = Owner::Store { id: ident.store_id, engine: kind };
         // Last: a folder with this file is complete.
         let identity = Identity { cluster_id: ident.cluster_id, api_mode: ident.api, owner };
@@ -251,6 +223,52 @@ async fn new_identity(
     let ident = StoreIdent { cluster_id: cluster.cluster_id, store_id, api: cluster.api };
     identity::bootstrap(engine, &ident, &regions)?;
     Ok(ident)
+}
+
+/// The options of an engine on a disk of `capacity` bytes.
+fn engine_options(config: &Config, capacity: u64) -> engine::Options {
+    let memtable_bytes = memtable_bytes(config.memory.memtables().0, capacity);
+    engine::Options {
+        cache_bytes: config.memory.block_cache(config.node.stores).0,
+        row_cache_bytes: config.memory.row_cache(config.node.stores).0,
+        memtable_bytes,
+        // As much is in the trees of writes that wait for each other.
+        memtables_bytes: config.memory.memtables().0 / 2,
+        table_bytes: config.memory.table().0,
+        worker_threads: config.memory.merges(),
+        // The Raft log repeats what a crash takes.
+        write_buffer_bytes: memtable_bytes,
+        table_bytes_per_second: config.rocksdb.rate_bytes_per_sec.0,
+        ..engine::Options::default()
+    }
+}
+
+/// The identity of a store whose directory has no FORMAT file.
+async fn identity_for_new_dir(
+    engine: &dyn Engine,
+    placement: &SchedulerClient,
+    cluster: &ClusterState,
+    dir: &Path,
+) -> Result<StoreIdent, StartError> {
+    Ok(match identity::load(engine)? {
+        // A creation that was cut short just before its last step, or FORMAT was removed: never begin again over
+        // what may be data.
+        Some(found)
+            if found.ident.cluster_id == cluster.cluster_id && found.ident.api == cluster.api =>
+        {
+            found.ident
+        }
+        Some(found) => {
+            let message = format!(
+                "{} has no FORMAT file, but its engine holds store {} of cluster {}",
+                dir.display(),
+                found.ident.store_id,
+                found.ident.cluster_id
+            );
+            return Err(StartError::new(Code::DataDirMismatch, message));
+        }
+        None => new_identity(engine, placement, cluster).await?,
+    })
 }
 
 #[cfg(test)]

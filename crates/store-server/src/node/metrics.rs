@@ -143,21 +143,25 @@ impl Collector for StoreMetrics {
             None,
             storage.waiting as f64,
         )?;
-        let engine = self.engine.statistics();
-        counter(e, "tinykv_engine_batches", "Batches written to the engine", engine.batches)?;
-        counter(
-            e,
-            "tinykv_engine_batch_bytes",
-            "Bytes of keys and values in them",
-            engine.batch_bytes,
-        )?;
-        counter(e, "tinykv_engine_syncs", "Syncs of the engine's journal", engine.syncs)?;
-        let (disk, memory, cache) =
-            (engine.disk_bytes as f64, engine.memory_bytes as f64, engine.cache_bytes as f64);
-        gauge(e, "tinykv_engine_disk_bytes", "Bytes in the engine's files", None, disk)?;
-        gauge(e, "tinykv_engine_memtable_bytes", "Bytes in the engine's memtables", None, memory)?;
-        gauge(e, "tinykv_engine_cache_bytes", "Bytes in the engine's block cache", None, cache)
+        encode_engine(e, &*self.engine)
     }
+}
+
+fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Result {
+    let engine = engine.statistics();
+    counter(e, "tinykv_engine_batches", "Batches written to the engine", engine.batches)?;
+    counter(
+        e,
+        "tinykv_engine_batch_bytes",
+        "Bytes of keys and values in them",
+        engine.batch_bytes,
+    )?;
+    counter(e, "tinykv_engine_syncs", "Syncs of the engine's journal", engine.syncs)?;
+    let (disk, memory, cache) =
+        (engine.disk_bytes as f64, engine.memory_bytes as f64, engine.cache_bytes as f64);
+    gauge(e, "tinykv_engine_disk_bytes", "Bytes in the engine's files", None, disk)?;
+    gauge(e, "tinykv_engine_memtable_bytes", "Bytes in the engine's memtables", None, memory)?;
+    gauge(e, "tinykv_engine_cache_bytes", "Bytes in the engine's block cache", None, cache)
 }
 
 /// Reads that took long, and memory that answers hold.

@@ -174,9 +174,10 @@ impl Waiting {
         let mut ids = reports.newest.range(after).chain(&reports.newest).map(|(id, _)| *id);
         let next = ids.next();
         let Some(id) = next else {
-            return match std::mem::take(&mut reports.has_dropped) {
-                true => Taken::Dropped,
-                false => Taken::Nothing,
+            return if std::mem::take(&mut reports.has_dropped) {
+                Taken::Dropped
+            } else {
+                Taken::Nothing
             };
         };
         reports.taken = id;

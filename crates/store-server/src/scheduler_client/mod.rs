@@ -282,13 +282,6 @@ impl SchedulerClient {
         Ok(if store.peer_address.is_empty() { store.address } else { store.peer_address })
     }
 
-    /// Where clients reach the stores that are not gone for good.
-    pub async fn store_addresses(&self) -> Result<Vec<String>> {
-        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
-        let stores = ask!(self.get_all_stores(request)).stores;
-        Ok(stores.into_iter().map(|store| store.address).collect())
-    }
-
     /// The region with that id, as the scheduler knows it.
     pub(crate) async fn region_by_id(&self, id: RegionId) -> Result<Option<Region>> {
         Ok(self.get_region_by_id(id).await?.region.map(convert::region))

@@ -65,12 +65,12 @@ impl Forwarding {
         if let Some(channel) = self.channels().get(target) {
             return Ok(channel.clone());
         }
-        let known = self.0.placement.store_addresses().await.map_err(|error| {
+        let known = self.0.placement.stores().await.map_err(|error| {
             Status::unavailable(format!(
                 "the scheduler does not say which stores there are: {error}"
             ))
         })?;
-        if !known.iter().any(|known| known == target) {
+        if !known.iter().any(|(_, address)| address == target) {
             let why =
                 format!("calls are passed on to stores of this cluster only, not to {target}");
             return Err(Status::invalid_argument(why));

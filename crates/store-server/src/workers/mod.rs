@@ -1,5 +1,7 @@
 //! A store's background tasks.
 
 pub(crate) mod deadlock_detector;
+pub(crate) mod expiry;
 pub(crate) mod mvcc_gc;
 pub(crate) mod resolved_ts;
+pub(crate) mod seen_ts;

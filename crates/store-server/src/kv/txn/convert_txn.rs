@@ -127,24 +127,15 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
             primary,
             reason,
         } => {
-            use kvrpcpb::write_conflict::Reason;
             // Who does not know the field reads this.
             out.retryable = text;
-            let reason = match reason {
-                ConflictReason::Optimistic => Reason::Optimistic,
-                ConflictReason::PessimisticRetry => Reason::PessimisticRetry,
-                ConflictReason::SelfRolledBack => Reason::SelfRolledBack,
-                ConflictReason::RcCheckTs => Reason::RcCheckTs,
-                ConflictReason::LazyUniquenessCheck => Reason::LazyUniquenessCheck,
-                ConflictReason::NotLockedKeyConflict => Reason::NotLockedKeyConflict,
-            };
             out.conflict = Some(kvrpcpb::WriteConflict {
                 start_ts: start_ts.0,
                 conflict_ts: conflict_start_ts.0,
                 key,
                 primary,
                 conflict_commit_ts: conflict_commit_ts.0,
-                reason: reason.into(),
+                reason: conflict_reason(reason).into(),
             });
         }
         KeyError::AlreadyExist { key } => {
@@ -188,15 +179,10 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
             existing_start_ts,
             existing_commit_ts,
         } => {
-            let assertion = match assertion {
-                Assertion::None => kvrpcpb::Assertion::None,
-                Assertion::Exist => kvrpcpb::Assertion::Exist,
-                Assertion::NotExist => kvrpcpb::Assertion::NotExist,
-            };
             out.assertion_failed = Some(kvrpcpb::AssertionFailed {
                 start_ts: start_ts.0,
                 key,
-                assertion: assertion.into(),
+                assertion: assertion_to_proto(assertion).into(),
                 existing_start_ts: existing_start_ts.0,
                 existing_commit_ts: existing_commit_ts.0,
             });
@@ -256,6 +242,26 @@ pub(crate) fn key_of(error: &KeyError) -> Bytes {
         KeyError::Locked(lock) => lock.key.clone(),
         KeyError::WriteConflict { key, .. } => key.clone(),
         _ => Bytes::new(),
+    }
+}
+
+fn conflict_reason(reason: ConflictReason) -> kvrpcpb::write_conflict::Reason {
+    use kvrpcpb::write_conflict::Reason;
+    match reason {
+        ConflictReason::Optimistic => Reason::Optimistic,
+        ConflictReason::PessimisticRetry => Reason::PessimisticRetry,
+        ConflictReason::SelfRolledBack => Reason::SelfRolledBack,
+        ConflictReason::RcCheckTs => Reason::RcCheckTs,
+        ConflictReason::LazyUniquenessCheck => Reason::LazyUniquenessCheck,
+        ConflictReason::NotLockedKeyConflict => Reason::NotLockedKeyConflict,
+    }
+}
+
+fn assertion_to_proto(assertion: Assertion) -> kvrpcpb::Assertion {
+    match assertion {
+        Assertion::None => kvrpcpb::Assertion::None,
+        Assertion::Exist => kvrpcpb::Assertion::Exist,
+        Assertion::NotExist => kvrpcpb::Assertion::NotExist,
     }
 }
 

@@ -416,10 +416,8 @@ impl KvService {
                     && (request.rollback_if_not_exist || !matches!(status, Status::Missing));
                 let is_proof =
                     |lock: &LockInfo| lock.primary_lock == named && !is_pessimistic(lock);
-                let met = match needs_proof {
-                    true => self.find_lock(start_ts, is_proof).await?,
-                    false => None,
-                };
+                let met =
+                    if needs_proof { self.find_lock(start_ts, is_proof).await? } else { None };
                 match met {
                     Some(met) => met,
                     None => return direct_response(request, status, now).map(Some),

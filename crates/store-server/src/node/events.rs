@@ -1,0 +1,241 @@
+//! Connects the raftstore to the scheduler: its events become heartbeats and requests, and operator steps become proposals.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use config::StopCause;
+use engine::Engine;
+use raftstore::{RegionReport, shell::Events};
+use rpc::process::Process;
+use storage::{RaftHandle, Storage};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, watch},
+    task::JoinSet,
+};
+use types::{Bytes, KeyRange, Region, RegionId, limits};
+
+use super::{Context, disk};
+use crate::{
+    node::{
+        leader_transfer::{LeaderTransfer, Outcome},
+        leadership::Leadership,
+    },
+    scheduler_client::{
+        SchedulerClient, StoreReport,
+        heartbeats::{Heartbeats, Reporting},
+        operators::OperatorRunner,
+        registration::Registrar,
+        unreported::Unreported,
+    },
+    workers::resolved_ts::Resolver,
+};
+
+/// Dispatches the events of the raftstore.
+#[derive(Debug)]
+pub(super) struct StoreEvents {
+    process: Process,
+    placement: SchedulerClient,
+    runtime: Handle,
+    unreported: Unreported,
+    /// Questions about regions that may be under way.
+    lookups: Arc<Semaphore>,
+    /// Set once the store runs. Earlier reports are dropped and then requested again.
+    receivers: OnceLock<Receivers>,
+    /// What became of the regions that were led here when the store was about to stop.
+    handed_over: watch::Sender<Option<Outcome>>,
+    leadership: Leadership,
+}
+
+/// The receivers of events.
+#[derive(Debug)]
+struct Receivers {
+    heartbeats: Heartbeats,
+    operators: OperatorRunner,
+    resolver: Resolver,
+    raft: RaftHandle,
+}
+
+impl Events for StoreEvents {
+    fn report(&self, report: RegionReport) {
+        self.leadership.hear(&report);
+        if let Some(receivers) = self.receivers.get() {
+            receivers.heartbeats.send(report);
+        }
+    }
+
+    fn leads_no_more(&self, region: RegionId) {
+        self.leadership.ends(region);
+    }
+
+    fn ask_region(&self, region: RegionId) {
+        let Some(receivers) = self.receivers.get() else { return };
+        // With so many under way, it is left to the next time.
+        let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
+        let (placement, raft) = (self.placement.clone(), receivers.raft.clone());
+        self.runtime.spawn(async move {
+            match placement.region_by_id(region).await {
+                Ok(Some(found)) => raft.region_known(found),
+                Ok(None) => {}
+                Err(error) => tracing::debug!(%region, %error, "a region could not be looked up"),
+            }
+            drop(permit);
+        });
+    }
+
+    fn ask_split(&self, region: Region, keys: Vec<Bytes>) {
+        if let Some(receivers) = self.receivers.get() {
+            receivers.operators.split(region, keys);
+        }
+    }
+
+    fn was_split(&self, regions: Vec<Region>) {
+        let report = self.unreported.begin(&regions);
+        let placement = self.placement.clone();
+        self.runtime.spawn(async move {
+            if let Err(error) = placement.report_batch_split(&regions).await {
+                // The heartbeats of the regions say it again.
+                tracing::debug!(%error, "the scheduler did not take the report of a split");
+            }
+            drop(report);
+        });
+    }
+
+    fn resolve(&self, since: u64) {
+        if let Some(receivers) = self.receivers.get() {
+            receivers.resolver.look(since);
+        }
+    }
+
+    fn handed_over(&self, gone: usize, stayed: usize) {
+        self.handed_over.send_replace(Some(Outcome { gone, stayed }));
+    }
+
+    fn stopped(&self, error: &raftstore::Error) {
+        self.process.stop(StopCause { code: error.code(), message: error.to_string() });
+    }
+}
+
+impl StoreEvents {
+    pub(super) fn new(context: &Context<'_>) -> StoreEvents {
+        StoreEvents {
+            process: context.process.clone(),
+            placement: context.placement.clone(),
+            runtime: Handle::current(),
+            unreported: context.unreported.clone(),
+            lookups: Arc::new(Semaphore::new(limits::REGION_LOOKUPS_MAX)),
+            receivers: OnceLock::new(),
+            handed_over: watch::Sender::new(None),
+            leadership: Leadership::new(context.meta.id, context.process.clock.clone()),
+        }
+    }
+
+    /// Starts the heartbeats and the renewal of the registration. Returns the handle that transfers leadership at shutdown.
+    pub(super) fn connect(
+        &self,
+        context: &Context<'_>,
+        storage: &Storage,
+        registrar: Registrar,
+        tasks: &mut JoinSet<()>,
+    ) -> LeaderTransfer {
+        let &Context { config, process, ref placement, .. } = context;
+        let raft = storage.raft().clone();
+        let operators = OperatorRunner::new(placement.clone(), {
+            let raft = raft.clone();
+            Arc::new(move |region, epoch, kind| raft.admin(region, epoch, kind))
+        });
+        let is_leaving = Arc::<AtomicBool>::default();
+        let reporting = reporting(context, storage, &operators, &is_leaving);
+        let (interval, forgotten) = (reporting.store_interval, Arc::clone(&reporting.forgotten));
+        let heartbeats = Heartbeats::start(placement.clone(), reporting, process, tasks);
+        tasks.spawn(registrar.keep_renewing(interval, forgotten, process.clone()));
+        let transfer = LeaderTransfer {
+            heartbeats: heartbeats.clone(),
+            is_leaving,
+            outcome: self.handed_over.subscribe(),
+            within: config.server.graceful_shutdown_timeout,
+        };
+        let resolver = Resolver::new(storage.clone(), placement.clone(), process.clock.clone());
+        let _ =
+            self.receivers.set(Receivers { heartbeats, operators, resolver, raft: raft.clone() });
+        // Reports from before this point were dropped.
+        raft.report_all();
+        transfer
+    }
+}
+
+/// The inputs of the heartbeats, and the handler of the operator steps that come back.
+fn reporting(
+    context: &Context<'_>,
+    storage: &Storage,
+    operators: &OperatorRunner,
+    is_leaving: &Arc<AtomicBool>,
+) -> Reporting {
+    let Context { config, meta, engine, dir, .. } = context;
+    let raft = storage.raft();
+    Reporting {
+        store: meta.clone(),
+        forgotten: Arc::default(),
+        seen: {
+            let storage = storage.clone();
+            Box::new(move || storage.seen())
+        },
+        tick: config.raftstore.raft_base_tick_interval,
+        store_interval: config.raftstore.pd_store_heartbeat_tick_interval,
+        store_report: {
+            let store = StoreReporter {
+                engine: Arc::clone(engine),
+                storage: storage.clone(),
+                dir: dir.clone(),
+                start_timestamp_s: meta.start_timestamp_s,
+                is_leaving: Arc::clone(is_leaving),
+            };
+            Box::new(move || store.report())
+        },
+        resolved_ts: {
+            let storage = storage.clone();
+            Box::new(move || storage.resolved_ts(&KeyRange::all()))
+        },
+        resolve_interval: config.resolved_ts.advance_ts_interval,
+        resend: {
+            let raft = raft.clone();
+            Box::new(move || raft.report_all())
+        },
+        on_order: {
+            let operators = operators.clone();
+            Box::new(move |order| operators.carry_out(order))
+        },
+    }
+}
+
+/// Collects the contents of a store heartbeat.
+struct StoreReporter {
+    engine: Arc<dyn Engine>,
+    storage: Storage,
+    dir: Option<PathBuf>,
+    start_timestamp_s: u64,
+    /// It is about to stop.
+    is_leaving: Arc<AtomicBool>,
+}
+
+impl StoreReporter {
+    fn report(&self) -> StoreReport {
+        let space = |dir| disk::space_for_data(dir, &*self.engine);
+        let (capacity, available) = self.dir.as_deref().map_or((0, 0), space);
+        StoreReport {
+            store_id: self.storage.ident().store_id,
+            capacity,
+            available,
+            used: self.engine.statistics().disk_bytes,
+            regions: u32::try_from(self.storage.regions().len()).unwrap_or(u32::MAX),
+            start_timestamp_s: self.start_timestamp_s,
+            is_busy: self.is_leaving.load(Ordering::Relaxed),
+            ..StoreReport::default()
+        }
+    }
+}

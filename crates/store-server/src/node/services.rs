@@ -1,0 +1,109 @@
+//! Builds the services of a store's gRPC port and status port.
+
+use std::sync::Arc;
+
+use config::bytes;
+use proto::{
+    Leaving,
+    deadlock::deadlock_server::DeadlockServer,
+    health::health_server::HealthServer,
+    internal::{
+        raw_export_server::RawExportServer, store_recovery_server::StoreRecoveryServer,
+        store_transport_server::StoreTransportServer, txn_export_server::TxnExportServer,
+    },
+    tikvpb::tikv_server::TikvServer,
+    tinykvpb::tiny_kv_server::TinyKvServer,
+};
+use rpc::{
+    admission::memory_quota::entering,
+    monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
+    net::mux::HttpMux,
+};
+use storage::Storage;
+use types::limits;
+
+use super::Context;
+use crate::{
+    kv::{KvService, feedback::Feedback, latency::RpcLatency, reads::Reads, txn::OnMissing},
+    node::metrics::{ReadMetrics, StoreHealth, StoreMetrics, TransportMetrics},
+    scheduler_client::store_to_proto,
+    service::{
+        deadlock::DeadlockService, forward::Forwarding, mux::StoreMux,
+        raw_export::RawExportService, recovery::RecoveryService, status, tikv::TikvService,
+        tinykv::TinyKvService, txn_export::TxnExportService,
+    },
+    transport::{Receiver, StoreTransport},
+    workers::deadlock_detector::DeadlockDetector,
+};
+
+/// The services of the gRPC port.
+pub(super) fn grpc(
+    context: &Context<'_>,
+    storage: &Storage,
+    reads: &Reads,
+    latency: &RpcLatency,
+    transport: StoreTransportServer<Receiver>,
+) -> StoreMux {
+    let Context { config, process, placement, meta, unreported, .. } = context;
+    let detector = DeadlockDetector::new(storage.clone(), placement.clone(), process.clock.clone());
+    let feedback = Feedback::new(meta.start_timestamp_s);
+    let kv = KvService::new(
+        storage.clone(),
+        placement.clone(),
+        unreported.clone(),
+        latency.clone(),
+        reads.clone(),
+        feedback,
+    )
+    .with_detector(detector.clone());
+    let on_missing =
+        if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
+    let memory = reads.memory().clone();
+    let leaving = Leaving::counted(move |piece| memory.count(piece));
+    let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
+    let entering = entering(bytes(requests), bytes(backlog), reads.memory().clone());
+    StoreMux {
+        forwarding: Forwarding::new(placement.clone(), meta.address.clone()),
+        tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))
+            .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
+            .entering(entering.clone())
+            .leaving(leaving.clone()),
+        txn_export: TxnExportServer::new(TxnExportService(kv.clone())),
+        tinykv: TinyKvServer::new(TinyKvService::new(kv, on_missing))
+            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+            .entering(entering)
+            .leaving(leaving),
+        health: HealthServer::new(HealthService::new(StoreMux::SERVICES, process.phase())),
+        deadlock: DeadlockServer::new(DeadlockService::new(detector)),
+        transport,
+        recovery: StoreRecoveryServer::new(RecoveryService::new(
+            storage.clone(),
+            store_to_proto(meta),
+        )),
+        raw_export: RawExportServer::new(RawExportService::new(storage.clone(), reads.clone())),
+    }
+}
+
+/// The routes of the status port.
+pub(super) fn status(
+    context: &Context<'_>,
+    storage: &Storage,
+    reads: &Reads,
+    latency: RpcLatency,
+    transport: &StoreTransport,
+) -> HttpMux {
+    let Context { config, process, engine, dir, .. } = context;
+    let metrics = Metrics::new(vec![
+        Box::new(StoreMetrics { storage: storage.clone(), engine: Arc::clone(engine) }),
+        Box::new(StoreHealth {
+            storage: storage.clone(),
+            engine: Arc::clone(engine),
+            dir: dir.clone(),
+        }),
+        Box::new(latency),
+        Box::new(ReadMetrics(reads.clone())),
+        Box::new(TransportMetrics(transport.counters())),
+    ]);
+    let probes = Probes::new(process, metrics);
+    HttpMux(status::router(probes, Arc::clone(config), storage.clone(), Arc::clone(engine)))
+}

@@ -1,0 +1,53 @@
+//! Applies the configuration to the store's components.
+
+use std::time::Duration;
+
+use config::{Config, Machine, StartError, bytes};
+use raftstore::{StoreConfig, split_check::SplitLimits};
+use rpc::process::Process;
+use runtime::Pool;
+use types::{Code, StoreId};
+
+use crate::kv::reads::Reads;
+
+/// Starts the pool for long reads.
+pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, StartError> {
+    let clock = process.clock.clone();
+    let threads = config.readpool.threads(Machine::processors());
+    let waiting_max = threads.saturating_mul(config.readpool.max_tasks_per_worker);
+    let pool = Pool::start("read-pool", threads, waiting_max, clock.clone()).map_err(|error| {
+        StartError::new(Code::DiskIo, format!("the machine gives no threads for reads: {error}"))
+    })?;
+    let memory = process.answers.clone();
+    Ok(Reads::new(pool, clock, config.server.end_point_request_max_handle_duration, memory))
+}
+
+/// The settings of replication.
+pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
+    let raftstore = &config.raftstore;
+    let regions = &config.coprocessor;
+    let tick = raftstore.raft_base_tick_interval;
+    let ticks = |interval: Duration| {
+        u32::try_from(interval.as_millis().div_ceil(tick.as_millis().max(1))).unwrap_or(u32::MAX)
+    };
+    let mut settings = StoreConfig::new(store_id);
+    settings.core.election_ticks =
+        u32::try_from(raftstore.raft_election_timeout_ticks).unwrap_or(8);
+    settings.core.heartbeat_ticks = u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(2);
+    settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
+    settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
+    settings.log_gc_spare = raftstore.raft_log_gc_count_limit as u64;
+    settings.report_ticks = ticks(raftstore.pd_heartbeat_tick_interval);
+    settings.split_check_ticks = ticks(raftstore.split_region_check_tick_interval);
+    settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
+    settings.stale_ticks = 4 * settings.core.election_ticks;
+    settings.request_bytes_waiting = bytes(config.memory.writes());
+    settings.message_bytes_waiting = bytes(config.memory.messages());
+    settings.split = SplitLimits {
+        max_bytes: regions.region_max_size.0,
+        split_bytes: regions.region_split_size.0,
+        max_keys: regions.region_max_keys as u64,
+        split_keys: regions.region_split_keys as u64,
+    };
+    settings
+}

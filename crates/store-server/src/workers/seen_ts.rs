@@ -1,0 +1,29 @@
+//! Persists the latest timestamp that the store has seen, so that a restored scheduler can continue above it.
+
+use rpc::{
+    net::listen,
+    process::{Process, blocking},
+    timer,
+};
+use storage::Storage;
+use types::{ClusterLevel, Seen};
+
+/// Records the timestamp periodically until the process drains.
+pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process) {
+    let mut tick = timer::ticks(storage::RECORD_INTERVAL);
+    loop {
+        tokio::select! {
+            _ = tick.tick() => {}
+            () = listen::until_draining(process.phase()) => return,
+        }
+        if level.get() < Seen::RECORDED_SINCE || !storage.has_transactions() {
+            continue;
+        }
+        let Some(ts) = storage.ts_to_resolve().await else { continue };
+        let recorder = storage.clone();
+        let recorded = blocking(move || recorder.record_seen(ts)).await;
+        if let Err(error) = recorded {
+            tracing::warn!(%error, "the latest timestamp could not be written down");
+        }
+    }
+}
