@@ -15,7 +15,7 @@ use super::{
     machine::{Answer, Disks},
     members::Members,
     options::Options,
-    place::Claimant,
+    registration::Claimant,
     txn::{SharedHistory, TxnPort},
 };
 use crate::{

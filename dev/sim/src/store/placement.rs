@@ -21,9 +21,9 @@ use super::{
     clients::votes,
     machine::{Hands, Process},
     members::CLUSTER,
+    operators::{self, CALL_TAKES},
     options::Options,
-    orders::{self, CALL_TAKES},
-    place::joining,
+    registration::joining,
     world::World,
 };
 use crate::{
@@ -196,7 +196,7 @@ impl Placement {
         let leader = known.leader?.store_id;
         let starts = starts.into_iter().collect();
         world.outside.ordered = world.now();
-        world.ask(Box::new(move |core, _| orders::split(core, leader, region, starts)));
+        world.ask(Box::new(move |core, _| operators::split(core, leader, region, starts)));
         first
     }
 
@@ -227,7 +227,7 @@ impl Placement {
             let kind = RequestKind::ChangeMembers { changes };
             let then = move |hands: &mut Hands<'_>| {
                 hands.outside.judge.hears_ids(vec![ids.value.first]);
-                orders::order(leader.store_id, region, kind, hands);
+                operators::order(leader.store_id, region, kind, hands);
             };
             Some((ids.after, Box::new(then)))
         }));

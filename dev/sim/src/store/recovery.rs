@@ -10,7 +10,7 @@ use scheduler::{
 };
 use types::{Inventory, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
-use super::{machine::Hands, orders, world::World};
+use super::{machine::Hands, operators, world::World};
 
 /// A recovery under way.
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl Recovery {
                     let then = move |hands: &mut Hands<'_>| {
                         hands.outside.judge.hears_ids(vec![ids.value.first, ids.value.last]);
                         let named = (region.id, region.epoch);
-                        orders::order(store, named, RequestKind::BeginEmpty { region }, hands);
+                        operators::order(store, named, RequestKind::BeginEmpty { region }, hands);
                     };
                     Some((ids.after, Box::new(then)))
                 }));

@@ -11,7 +11,7 @@ use types::{FeatureLevel, Incarnation, Standing, StoreId, standing::Verdict};
 
 use super::{
     machine::{Disks, Hands, Process},
-    orders::{CALL_TAKES, call},
+    operators::{CALL_TAKES, call},
     process::{Event, StoreProcess},
     world::World,
 };

@@ -8,7 +8,7 @@ use types::Region;
 
 use super::{
     machine::{Hands, Process, goes_on},
-    orders,
+    operators,
     outside::Outside,
     world::World,
 };
@@ -19,7 +19,7 @@ use crate::{
 
 impl Surroundings for Process {
     fn deliver(order: Order, hands: &mut Hands<'_>) {
-        orders::deliver(order, hands);
+        operators::deliver(order, hands);
     }
 
     fn home_of(member: u64, outside: &Outside) -> MachineId {

@@ -9,7 +9,7 @@ use types::{Bytes, KeyRange, Peer, Region, RegionEpoch, RegionId, StoreId};
 use super::{
     judge::{Pairs, pairs},
     machine::Process,
-    orders,
+    operators,
     outside::{Fate, Outside},
     process::{Event, StoreProcess},
 };
@@ -123,7 +123,9 @@ impl World {
         region: (RegionId, RegionEpoch),
         kind: RequestKind,
     ) {
-        self.with(self.outside.scheduler(), |_, hands| orders::order(store, region, kind, hands));
+        self.with(self.outside.scheduler(), |_, hands| {
+            operators::order(store, region, kind, hands)
+        });
     }
 
     /// A request reaches a store after `delay`. `wanted`: what a read wants to see.

@@ -30,9 +30,9 @@ use types::{ApiMode, ClusterId, FeatureLevel, KeyMode, StoreId};
 use super::{
     command::Kv,
     machine::{Answer, Disks, Hands, Mail, fails},
-    orders,
+    operators,
     outside::{Fate, Outside},
-    place,
+    registration,
     txn::{self, LatchesTxn, StoreTimestamps, tasks::Tasks},
 };
 use crate::{
@@ -142,7 +142,7 @@ impl StoreProcess {
         };
         let shown = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, shown, driven, storage_options);
-        let mut registration = place::load(disks);
+        let mut registration = registration::load(disks);
         registration.on_registered(FeatureLevel::NEWEST);
         let machine = Kv { padding: options.padding, entries, history: outside.history.clone() };
         Ok(StoreProcess {
@@ -354,9 +354,9 @@ impl StoreProcess {
                         noted.push(number);
                     }
                 }
-                Output::Report(report) => orders::report(*report, hands),
-                Output::AskSplit { region, keys } => orders::ask_split(region, keys, hands),
-                Output::AskRegion { region_id } => orders::ask_region(region_id, hands),
+                Output::Report(report) => operators::report(*report, hands),
+                Output::AskSplit { region, keys } => operators::ask_split(region, keys, hands),
+                Output::AskRegion { region_id } => operators::ask_region(region_id, hands),
                 Output::CheckSplit(job) => {
                     let delay = disk_delay(hands);
                     hands.after(delay, Event::CheckSplit(job).into());
