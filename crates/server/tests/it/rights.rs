@@ -150,11 +150,12 @@ fn routes(source: &str) -> Vec<(&'static str, String)> {
 
 /// The same for a scheduler's port and for the status port of a store.
 fn all_routes() -> [Vec<(&'static str, String)>; 2] {
-    let http = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/http");
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |file: &Path| routes(&std::fs::read_to_string(file).unwrap());
-    let (mut scheduler, mut store) = (read(&http.join("probes.rs")), read(&http.join("status.rs")));
+    let mut scheduler = read(&crates.join("rpc/src/monitoring/probes.rs"));
+    let mut store = read(&crates.join("store-server/src/service/status.rs"));
     store.extend(scheduler.iter().cloned());
-    for file in std::fs::read_dir(http.join("pd_api")).unwrap() {
+    for file in std::fs::read_dir(crates.join("scheduler-server/src/http_api")).unwrap() {
         scheduler.extend(read(&file.unwrap().path()).into_iter().map(|(method, path)| {
             let prefix = match path.split('/').nth(1) {
                 Some("api") => "",

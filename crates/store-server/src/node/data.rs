@@ -128,7 +128,7 @@ pub(crate) async fn agree_on_api_mode(
     Ok(cluster)
 }
 
-fn io(path: &std::path::Path, error: std::io::Error) -> raftstore::Error {
+fn io(path: &Path, error: std::io::Error) -> raftstore::Error {
     raftstore::Error::Engine(engine::Error::Io {
         operation: "creation of a folder",
         path: path.to_owned(),
