@@ -5,9 +5,9 @@
 
 use std::{cell::Cell, future::poll_fn, task::Poll};
 
-/// Where a task is polled.
+/// The thread pool that polls a task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Place {
+pub enum Pool {
     /// Nobody would take it elsewhere: its turn is always now.
     #[default]
     Anywhere,
@@ -19,7 +19,7 @@ pub enum Place {
 
 thread_local! {
     /// Where this thread polls a task now, and whether that has asked for a turn.
-    static HERE: Cell<(Place, bool)> = const { Cell::new((Place::Anywhere, false)) };
+    static HERE: Cell<(Pool, bool)> = const { Cell::new((Pool::Anywhere, false)) };
 }
 
 /// Waits until the caller may compute for long.
@@ -27,7 +27,7 @@ pub async fn turn() {
     poll_fn(|cx| {
         let (place, _) = HERE.get();
         HERE.set((place, true));
-        if place != Place::Front {
+        if place != Pool::Front {
             return Poll::Ready(());
         }
         // The next poll comes from elsewhere.
@@ -38,8 +38,8 @@ pub async fn turn() {
 }
 
 /// Polls a task at `place`. Returns also whether something in it has asked for a turn.
-pub fn polled<T>(place: Place, poll: impl FnOnce() -> T) -> (T, bool) {
-    struct Before((Place, bool));
+pub fn polled<T>(place: Pool, poll: impl FnOnce() -> T) -> (T, bool) {
+    struct Before((Pool, bool));
     impl Drop for Before {
         fn drop(&mut self) {
             HERE.set(self.0);
@@ -65,11 +65,11 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let mut work = pin!(turn());
         let mut poll = |place| polled(place, || work.as_mut().poll(&mut cx).is_ready());
-        assert_eq!(polled(Place::Front, || ()), ((), false));
-        assert_eq!([poll(Place::Front), poll(Place::Front)], [(false, true); 2]);
-        assert_eq!(poll(Place::Aside), (true, true));
+        assert_eq!(polled(Pool::Front, || ()), ((), false));
+        assert_eq!([poll(Pool::Front), poll(Pool::Front)], [(false, true); 2]);
+        assert_eq!(poll(Pool::Aside), (true, true));
         assert!(pin!(turn()).poll(&mut cx).is_ready(), "nobody would take it elsewhere");
-        let panicked = std::panic::catch_unwind(|| polled(Place::Front, || panic!("a bug")));
-        assert!(panicked.is_err() && HERE.get().0 == Place::Anywhere);
+        let panicked = std::panic::catch_unwind(|| polled(Pool::Front, || panic!("a bug")));
+        assert!(panicked.is_err() && HERE.get().0 == Pool::Anywhere);
     }
 }

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::aside::{self, Place};
+use runtime::aside::{self, Pool};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::JoinSet,
@@ -55,11 +55,11 @@ impl Aside {
     /// Serves a connection until it ends: on the threads of the caller, or here while it has something large.
     pub async fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let mut connection: Connection = Box::pin(connection);
-        while let Some(busy) = Stay::at(Place::Front, connection, self.0.calm).await {
+        while let Some(busy) = Stay::at(Pool::Front, connection, self.0.calm).await {
             let Some(threads) = self.0.threads() else { return busy.await };
             // Dropped with this future, it ends the connection.
             let mut there = JoinSet::new();
-            there.spawn_on(Stay::at(Place::Aside, busy, self.0.calm), &threads);
+            there.spawn_on(Stay::at(Pool::Aside, busy, self.0.calm), &threads);
             match there.join_next().await {
                 Some(Ok(Some(calm))) => connection = calm,
                 // It has ended; if with a panic, that has said so.
@@ -128,7 +128,7 @@ impl fmt::Debug for Aside {
 
 /// A connection as long as it belongs where it is. Gives it back when it is to go on elsewhere, and nothing if it has ended.
 struct Stay {
-    place: Place,
+    place: Pool,
     connection: Option<Connection>,
     calm: Duration,
     /// When there was something large.
@@ -136,7 +136,7 @@ struct Stay {
 }
 
 impl Stay {
-    fn at(place: Place, connection: Connection, calm: Duration) -> Stay {
+    fn at(place: Pool, connection: Connection, calm: Duration) -> Stay {
         Stay { place, connection: Some(connection), calm, busy_at: Instant::now() }
     }
 }
@@ -153,7 +153,7 @@ impl Future for Stay {
             return Poll::Ready(None);
         }
         let goes = match this.place {
-            Place::Front => is_busy,
+            Pool::Front => is_busy,
             _ if is_busy => {
                 this.busy_at = Instant::now();
                 this.calm.is_zero()

@@ -1,6 +1,6 @@
 //! A store that is asked to stop first has others lead what it leads, so that nobody waits for an election.
 //!
-//! Which regions go, and to whom, is decided by the store (`raftstore/store/hand_over.rs`). Here is what is around it: the
+//! Which regions go, and to whom, is decided by the store (`raftstore/store/drain.rs`). Here is what is around it: the
 //! scheduler is told that the store wants to be left alone, or it would give back what goes; and it ends after a while.
 
 use std::{

@@ -1,55 +1,51 @@
-//! The product as a process, killed and paused under 8 writers: every acknowledged write is there afterwards.
+//! Kills and pauses a tinykv process under 8 writers. Every acknowledged write must survive.
 //!
-//! The short form of the proofs that `cargo xtask ci` makes with the release build (docs/TESTING.md).
+//! `cargo xtask ci` runs the same scenarios against the release build (docs/TESTING.md).
 #![cfg(feature = "cli")]
 
-use chaos::{dial::TinykvDial, kill, pause, process::Launch, report::Report, session::Session};
+use chaos::{
+    nemesis::Scenario,
+    report::Report,
+    run::{Mode, Options},
+};
+use tempfile::TempDir;
 
-fn session(scenario: &str, rounds: u32) -> (tempfile::TempDir, Session<TinykvDial>) {
-    let dir =
-        tempfile::Builder::new().prefix("tinykv-crash-").tempdir().expect("a temporary folder");
-    let launch = Launch {
+async fn run(scenario: Scenario, rounds: u32, settings: &[&str]) -> (TempDir, Report) {
+    let dir = TempDir::with_prefix("tinykv-crash-").expect("a temporary directory");
+    let options = Options {
         binary: env!("CARGO_BIN_EXE_tinykv").into(),
-        data: dir.path().join("data"),
-        scratch: dir.path().to_owned(),
-        engine: None,
-        settings: Vec::new(),
+        dir: dir.path().to_owned(),
+        mode: Mode::OneStore { scenario, rounds, writers: 8 },
+        limit: None,
+        seed: 7,
+        settings: settings.iter().map(ToString::to_string).collect(),
+        older: None,
     };
-    let seed = 7;
-    (dir, Session::new(scenario, launch, TinykvDial::patient(seed), rounds, seed))
-}
-
-fn run(work: impl Future<Output = Report>) -> Report {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .expect("threads");
-    runtime.block_on(work)
+    (dir, chaos::run::run(options, |_, _| {}).await)
 }
 
 #[track_caller]
-fn assert_passed(dir: tempfile::TempDir, report: &Report) {
-    if !report.passed() {
-        panic!("{}\nkept in {}", report.to_text(), dir.keep().display());
-    }
+fn assert_passed(dir: TempDir, report: &Report) {
+    assert!(report.passed(), "{}\nkept in {}", report.to_text(), dir.keep().display());
     print!("{}", report.to_text());
 }
 
-#[test]
-fn twenty_kills_under_load_lose_no_acknowledged_write() {
-    let (dir, session) = session("kill", 20);
-    let report = run(kill::run(session));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn twenty_kills_under_load_lose_no_acknowledged_write() {
+    let (dir, report) = run(Scenario::Kill, 20, &[]).await;
     assert_passed(dir, &report);
-    assert!(
-        0 < report.counts["kills during the start"] && 0 < report.counts["kills under load"],
-        "{report:?}"
-    );
+    assert!(0 < report.nemeses["kill-during-startup"] && 0 < report.nemeses["kill-under-load"]);
 }
 
-#[test]
-fn a_process_that_stood_still_goes_on_without_a_wrong_answer() {
-    let (dir, session) = session("pause", 4);
-    let report = run(pause::run(session));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_process_resumes_without_a_wrong_response() {
+    let (dir, report) = run(Scenario::Pause, 4, &[]).await;
     assert_passed(dir, &report);
+}
+
+/// Tests the harness itself: the in-memory engine loses every write in a kill.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_harness_reports_lost_writes() {
+    let (_dir, report) = run(Scenario::Kill, 2, &["storage.engine=memory"]).await;
+    assert!(0 < report.lost && !report.passed(), "{}", report.to_text());
 }

@@ -242,7 +242,13 @@ impl Clients {
         let operation = self.histories[key].begin(does, begin);
         let name = self.names[key].clone();
         let command = command.encode(&name);
-        let kind = RequestKind::Write { first: name.clone(), last: name, command };
+        let kind = RequestKind::Write {
+            first: name.clone(),
+            last: name,
+            command,
+            term: None,
+            is_urgent: false,
+        };
         let region = route.region.clone();
         let pending = Pending { thread, region, what: What::Write { key, operation } };
         self.send(world, route, kind, None, pending);

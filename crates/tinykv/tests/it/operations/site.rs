@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use chaos::{disk::LoopDisk, disk_full::fill, process::Process};
+use chaos::{
+    disk::{LoopDisk, fill},
+    process::Process,
+};
 use client::shell::http;
 use serde_json::Value;
 

@@ -22,9 +22,7 @@ impl StoreProcess {
         self.futures.run();
         for mut input in self.driver.inputs() {
             if let Input::Request(request) = &mut input
-                && let RequestKind::WriteIn { command, .. }
-                | RequestKind::Write { command, .. }
-                | RequestKind::Free { command, .. } = &mut request.kind
+                && let RequestKind::Write { command, .. } = &mut request.kind
             {
                 *command = command::of_txn(command);
             }
