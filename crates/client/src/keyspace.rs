@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use types::{KeyMode, KeyRange};
+use types::{KeyMode, KeyRange, KeyspaceState};
 
 /// The name of keyspace 0, which every cluster has.
 pub const DEFAULT_NAME: &str = "DEFAULT";
@@ -32,41 +32,6 @@ impl Keyspace {
     /// An enabled keyspace without settings.
     pub fn new(id: u32, name: impl Into<String>) -> Keyspace {
         Keyspace { id, name: name.into(), state: KeyspaceState::Enabled, config: BTreeMap::new() }
-    }
-}
-
-/// The state of a keyspace. A keyspace passes through the states in this order, except that it can be enabled again while
-/// it is only disabled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum KeyspaceState {
-    /// Clients may use the keyspace.
-    Enabled,
-    /// Clients may not use the keyspace until it is enabled again.
-    Disabled,
-    /// Clients may never use the keyspace again.
-    Archived,
-    /// The keyspace's data was removed.
-    Tombstone,
-}
-
-impl KeyspaceState {
-    /// All states, in order.
-    pub(crate) const ALL: [KeyspaceState; 4] = [
-        KeyspaceState::Enabled,
-        KeyspaceState::Disabled,
-        KeyspaceState::Archived,
-        KeyspaceState::Tombstone,
-    ];
-
-    /// The state's number on the wire.
-    pub fn to_byte(self) -> u8 {
-        self as u8
-    }
-
-    /// The state with this number on the wire.
-    pub fn from_byte(byte: u8) -> Option<KeyspaceState> {
-        KeyspaceState::ALL.get(usize::from(byte)).copied()
     }
 }
 

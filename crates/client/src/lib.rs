@@ -31,11 +31,12 @@ pub mod txn;
 pub use call::{AmbiguousWrites, Call, CallOptions, Input, Output};
 pub use error::{Error, Kind, Result};
 pub use key_mode::KeyLayout;
-pub use keyspace::{Keyspace, KeyspaceState};
+pub use keyspace::Keyspace;
 pub use mutants::MUTANTS;
 pub use raw::chunks;
 pub use region_cache::RegionCache;
 pub use request::{Answer, Checksum, Direction, LastingPair, Pair, Request, TimeToLive};
+pub use types::KeyspaceState;
 
 #[cfg(feature = "grpc")]
 pub use ::tls::{Files as CertificateFiles, Security};

@@ -54,8 +54,10 @@ pub(crate) trait SettingValue: Sized {
     /// Reads a value; the error is a clause that follows the setting's name.
     fn read(input: &Input) -> Result<Self, String>;
 
-    /// The value as the right side of a line of the file.
-    fn to_toml(&self) -> String;
+    /// The value as the right side of a line of the file. Strings, integers, booleans and lists look the same in JSON.
+    fn to_toml(&self) -> String {
+        self.to_json().to_string()
+    }
 
     /// The value as people read it in `config show`: without the file's quotes.
     fn to_text(&self) -> String;
@@ -81,10 +83,6 @@ impl SettingValue for String {
         }
     }
 
-    fn to_toml(&self) -> String {
-        quoted(self)
-    }
-
     fn to_text(&self) -> String {
         self.clone()
     }
@@ -98,10 +96,6 @@ impl SettingValue for PathBuf {
             Input::Text(text) => Ok(PathBuf::from(text)),
             other => Err(other.mismatch(Self::TAKES)),
         }
-    }
-
-    fn to_toml(&self) -> String {
-        quoted(&self.to_text())
     }
 
     fn to_text(&self) -> String {
@@ -122,10 +116,6 @@ impl SettingValue for usize {
             }
             other => Err(other.mismatch(Self::TAKES)),
         }
-    }
-
-    fn to_toml(&self) -> String {
-        self.to_string()
     }
 
     fn to_text(&self) -> String {
@@ -178,10 +168,6 @@ impl SettingValue for bool {
         }
     }
 
-    fn to_toml(&self) -> String {
-        self.to_string()
-    }
-
     fn to_text(&self) -> String {
         self.to_string()
     }
@@ -204,10 +190,6 @@ impl SettingValue for ByteSize {
         }
     }
 
-    fn to_toml(&self) -> String {
-        quoted(&self.to_text())
-    }
-
     fn to_text(&self) -> String {
         self.to_string()
     }
@@ -228,10 +210,6 @@ impl SettingValue for Duration {
             }
             other => Err(other.mismatch(Self::TAKES)),
         }
-    }
-
-    fn to_toml(&self) -> String {
-        quoted(&self.to_text())
     }
 
     fn to_text(&self) -> String {
@@ -277,10 +255,6 @@ impl SettingValue for Vec<String> {
             Input::Text(text) => Ok(list_items(text)),
             other => Err(other.mismatch(Self::TAKES)),
         }
-    }
-
-    fn to_toml(&self) -> String {
-        serde_json::Value::from(self.clone()).to_string()
     }
 
     fn to_text(&self) -> String {
@@ -350,10 +324,6 @@ impl SettingValue for ApiMode {
         text.parse().map_err(|_| format!("takes {}, not \"{text}\"", Self::TAKES))
     }
 
-    fn to_toml(&self) -> String {
-        quoted(self.name())
-    }
-
     fn to_text(&self) -> String {
         self.name().to_owned()
     }
@@ -402,10 +372,6 @@ macro_rules! choice {
                     Input::Text(text) => text.parse(),
                     other => Err(other.mismatch(Self::TAKES)),
                 }
-            }
-
-            fn to_toml(&self) -> String {
-                quoted(self.name())
             }
 
             fn to_text(&self) -> String {

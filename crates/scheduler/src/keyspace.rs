@@ -10,7 +10,7 @@ use std::{
 };
 
 use types::{
-    FeatureLevel,
+    FeatureLevel, KeyspaceState,
     limits::{KEYSPACE_CONFIG_BYTES_MAX, KEYSPACES_MAX},
 };
 
@@ -32,60 +32,6 @@ const NOT_TAKEN: [&str; 3] =
 /// Settings by which a client would collect garbage in a keyspace alone.
 const OWN_GC: [(&str, &str); 2] =
     [("gc_management_type", "keyspace_level"), ("safe_point_version", "v2")];
-
-/// Whether clients may use a keyspace. Clients look at it; stores do not.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum KeyspaceState {
-    /// They may.
-    #[default]
-    Enabled,
-    /// They may not for the moment.
-    Disabled,
-    /// They never may again.
-    Archived,
-    /// Its data are gone as well.
-    Tombstone,
-}
-
-impl KeyspaceState {
-    const ALL: [KeyspaceState; 4] = [
-        KeyspaceState::Enabled,
-        KeyspaceState::Disabled,
-        KeyspaceState::Archived,
-        KeyspaceState::Tombstone,
-    ];
-
-    /// Its number on wire and disk.
-    pub fn to_byte(self) -> u8 {
-        self as u8
-    }
-
-    /// The state with that number.
-    pub fn from_byte(byte: u8) -> Option<KeyspaceState> {
-        KeyspaceState::ALL.get(usize::from(byte)).copied()
-    }
-
-    /// PD's word for it.
-    pub fn name(self) -> &'static str {
-        match self {
-            KeyspaceState::Enabled => "ENABLED",
-            KeyspaceState::Disabled => "DISABLED",
-            KeyspaceState::Archived => "ARCHIVED",
-            KeyspaceState::Tombstone => "TOMBSTONE",
-        }
-    }
-
-    /// The state that PD calls so, in letters of any size.
-    pub fn parse(name: &str) -> Option<KeyspaceState> {
-        KeyspaceState::ALL.into_iter().find(|state| state.name().eq_ignore_ascii_case(name))
-    }
-
-    fn may_become(self, next: KeyspaceState) -> bool {
-        use KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
-        let steps = [(Enabled, Disabled), (Disabled, Enabled), (Disabled, Archived)];
-        self == next || steps.contains(&(self, next)) || (self, next) == (Archived, Tombstone)
-    }
-}
 
 /// A keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -86,7 +86,7 @@ pub use gc_state::{Advanced, GcState};
 pub use group::Member;
 pub use id_alloc::IdBatch;
 pub use join::{Found, Joined, Joining, There};
-pub use keyspace::{Keyspace, KeyspaceState};
+pub use keyspace::Keyspace;
 pub use learning::Lesson;
 pub use level::Levels;
 pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
@@ -99,6 +99,7 @@ pub use scheduler::Scheduler;
 pub use shell::{Carrier, Leadership, Options, SchedulerHandle, create, create_joining, exists};
 pub use split::SplitIds;
 pub use tso::Correction;
+pub use types::KeyspaceState;
 
 /// The time, as a core is told it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -40,7 +40,15 @@ struct Proof {
     whole: u64,
     /// About how long that takes on two cores.
     minutes: u64,
-    run: fn(&Path, Share) -> anyhow::Result<Executed>,
+    run: Runner,
+}
+
+type Runner = fn(&Path, Share) -> anyhow::Result<Executed>;
+
+impl Proof {
+    const fn new(name: &'static str, whole: u64, minutes: u64, run: Runner) -> Proof {
+        Proof { name, whole, minutes, run }
+    }
 }
 
 /// What a proof gets in one campaign.
@@ -59,99 +67,41 @@ const LOSS_EVERY: Duration = Duration::from_secs(20);
 
 /// What can end in time by itself comes last.
 const PROOFS: &[Proof] = &[
-    Proof { name: "builds", whole: 1, minutes: 30, run: |root, _| builds(root) },
-    Proof {
-        name: "test",
-        whole: 10,
-        minutes: 50,
-        run: |root, share| checks::test_at_length(root, share.amount),
-    },
-    Proof { name: "rocksdb", whole: 1, minutes: 3, run: |root, _| checks::rocksdb(root) },
-    Proof {
-        name: "mutants",
-        whole: 1,
-        minutes: 3,
-        run: |root, _| simulator::mutants(root, World::Group, None),
-    },
-    Proof {
-        name: "mutants-store",
-        whole: 1,
-        minutes: 30,
-        run: |root, _| simulator::mutants(root, World::Stores, None),
-    },
-    Proof { name: "large", whole: 1, minutes: 6, run: |root, _| simulator::schedulers(root) },
-    Proof { name: "package", whole: 1, minutes: 1, run: |root, _| trial::run(root) },
-    Proof { name: "clients", whole: 1, minutes: 4, run: |root, _| clients::run(root) },
-    Proof { name: "s3", whole: 1, minutes: 1, run: |root, _| clients::s3(root) },
-    Proof { name: "juicefs", whole: 1, minutes: 2, run: |root, _| clients::juicefs(root) },
-    Proof { name: "bank", whole: 1, minutes: 2, run: |root, _| bank::run(root) },
-    Proof {
-        name: "kill",
-        whole: 200,
-        minutes: 8,
-        run: |root, share| store(root, Scenario::Kill, Engine::Default, share),
-    },
-    Proof {
-        name: "kill-rocksdb",
-        whole: 200,
-        minutes: 8,
-        run: |root, share| store(root, Scenario::Kill, Engine::RocksDb, share),
-    },
-    Proof {
-        name: "pause",
-        whole: 100,
-        minutes: 5,
-        run: |root, share| store(root, Scenario::Pause, Engine::Default, share),
-    },
-    Proof {
-        name: "power-cut",
-        whole: 100,
-        minutes: 5,
-        run: |root, share| store(root, Scenario::PowerCut, Engine::Default, share),
-    },
-    Proof {
-        name: "power-cut-rocksdb",
-        whole: 100,
-        minutes: 5,
-        run: |root, share| store(root, Scenario::PowerCut, Engine::RocksDb, share),
-    },
-    Proof {
-        name: "disk-full",
-        whole: 100,
-        minutes: 12,
-        run: |root, share| store(root, Scenario::DiskFull, Engine::Default, share),
-    },
-    Proof {
-        name: "chaos-cluster",
-        whole: 1000,
-        minutes: 115,
-        run: |root, share| faults::cluster(root, Harness::Fast, share.amount),
-    },
-    Proof {
-        name: "chaos-schedulers",
-        whole: 100,
-        minutes: 36,
-        run: |root, share| faults::schedulers(root, Harness::Fast, share.amount, LOSS_EVERY),
-    },
-    Proof {
-        name: "upgrade",
-        whole: 30,
-        minutes: 15,
-        run: |root, share| faults::upgrade(root, Harness::Fast, share.amount),
-    },
-    Proof { name: "gates", whole: GATES.len() as u64, minutes: 45, run: gates },
-    Proof {
-        name: "sim",
-        whole: 100_000,
-        minutes: 36,
-        run: |root, share| seeds(root, World::Group, share),
-    },
-    Proof {
-        name: "sim-store",
-        whole: 20_000,
-        minutes: 100,
-        run: |root, share| seeds(root, World::Stores, share),
-    },
+    Proof::new("builds", 1, 30, |root, _| builds(root)),
+    Proof::new("test", 10, 50, |root, share| checks::test_at_length(root, share.amount)),
+    Proof::new("rocksdb", 1, 3, |root, _| checks::rocksdb(root)),
+    Proof::new("mutants", 1, 3, |root, _| simulator::mutants(root, World::Group, None)),
+    Proof::new("mutants-store", 1, 30, |root, _| simulator::mutants(root, World::Stores, None)),
+    Proof::new("large", 1, 6, |root, _| simulator::schedulers(root)),
+    Proof::new("package", 1, 1, |root, _| trial::run(root)),
+    Proof::new("clients", 1, 4, |root, _| clients::run(root)),
+    Proof::new("s3", 1, 1, |root, _| clients::s3(root)),
+    Proof::new("juicefs", 1, 2, |root, _| clients::juicefs(root)),
+    Proof::new("bank", 1, 2, |root, _| bank::run(root)),
+    Proof::new("kill", 200, 8, |root, share| store(root, Scenario::Kill, Engine::Default, share)),
+    Proof::new("kill-rocksdb", 200, 8, |root, share| {
+        store(root, Scenario::Kill, Engine::RocksDb, share)
+    }),
+    Proof::new("pause", 100, 5, |root, share| store(root, Scenario::Pause, Engine::Default, share)),
+    Proof::new("power-cut", 100, 5, |root, share| {
+        store(root, Scenario::PowerCut, Engine::Default, share)
+    }),
+    Proof::new("power-cut-rocksdb", 100, 5, |root, share| {
+        store(root, Scenario::PowerCut, Engine::RocksDb, share)
+    }),
+    Proof::new("disk-full", 100, 12, |root, share| {
+        store(root, Scenario::DiskFull, Engine::Default, share)
+    }),
+    Proof::new("chaos-cluster", 1000, 115, |root, share| {
+        faults::cluster(root, Harness::Fast, share.amount)
+    }),
+    Proof::new("chaos-schedulers", 100, 36, |root, share| {
+        faults::schedulers(root, Harness::Fast, share.amount, LOSS_EVERY)
+    }),
+    Proof::new("upgrade", 30, 15, |root, share| faults::upgrade(root, Harness::Fast, share.amount)),
+    Proof::new("gates", GATES.len() as u64, 45, gates),
+    Proof::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)),
+    Proof::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),
 ];
 
 /// Runs the proofs that `args` select.

@@ -113,12 +113,11 @@ fn run(scenario: Scenario) {
 fn they_elect_each_other() {
     run(Scenario {
         name: "they_elect_each_other",
-        rounds: 2,
         acts: &[(Act::Propose, 20), (Act::Crash, 2), (Act::Cut, 2), (Act::Mend, 3)],
-        pause_max: TICK,
         loss_max: 0.3,
         has_short_logs: false,
         must_see: &["Ours replaces entries of Theirs", "Theirs replaces entries of Ours"],
+        ..EVERYTHING
     });
 }
 
@@ -139,7 +138,6 @@ fn they_replicate_over_a_network_that_loses_doubles_and_reorders() {
 fn they_give_each_other_snapshots() {
     run(Scenario {
         name: "they_give_each_other_snapshots",
-        rounds: 2,
         acts: &[
             (Act::Propose, 30),
             (Act::Crash, 2),
@@ -148,15 +146,14 @@ fn they_give_each_other_snapshots() {
             (Act::Transfer, 1),
             (Act::LateSnapshot, 1),
         ],
-        pause_max: TICK,
         loss_max: 0.1,
-        has_short_logs: true,
         must_see: &[
             "Ours gives a snapshot to Ours",
             "Ours gives a snapshot to Theirs",
             "Theirs gives a snapshot to Ours",
             "Theirs gives a snapshot to Theirs",
         ],
+        ..EVERYTHING
     });
 }
 
@@ -164,12 +161,10 @@ fn they_give_each_other_snapshots() {
 fn they_hand_the_leadership_to_each_other() {
     run(Scenario {
         name: "they_hand_the_leadership_to_each_other",
-        rounds: 2,
         acts: &[(Act::Propose, 10), (Act::Transfer, 4), (Act::Crash, 1)],
-        pause_max: TICK,
-        loss_max: 0.2,
         has_short_logs: false,
         must_see: &["Ours hands over to Theirs", "Theirs hands over to Ours"],
+        ..EVERYTHING
     });
 }
 
@@ -177,7 +172,6 @@ fn they_hand_the_leadership_to_each_other() {
 fn they_change_the_members_one_at_a_time() {
     run(Scenario {
         name: "they_change_the_members_one_at_a_time",
-        rounds: 2,
         acts: &[
             (Act::Propose, 10),
             (Act::Step, 10),
@@ -186,9 +180,7 @@ fn they_change_the_members_one_at_a_time() {
             (Act::Cut, 1),
             (Act::Mend, 1),
         ],
-        pause_max: TICK,
         loss_max: 0.1,
-        has_short_logs: true,
         must_see: &[
             "Ours changes the members",
             "Theirs changes the members",
@@ -201,6 +193,7 @@ fn they_change_the_members_one_at_a_time() {
             "Ours loses its vote while it leads",
             "Theirs loses its vote while it leads",
         ],
+        ..EVERYTHING
     });
 }
 
@@ -208,7 +201,6 @@ fn they_change_the_members_one_at_a_time() {
 fn they_change_the_members_through_joint_states() {
     run(Scenario {
         name: "they_change_the_members_through_joint_states",
-        rounds: 2,
         acts: &[
             (Act::Propose, 10),
             (Act::Joint, 10),
@@ -217,9 +209,7 @@ fn they_change_the_members_through_joint_states() {
             (Act::Cut, 1),
             (Act::Mend, 1),
         ],
-        pause_max: TICK,
         loss_max: 0.1,
-        has_short_logs: true,
         must_see: &[
             "Ours changes the members",
             "Theirs changes the members",
@@ -234,6 +224,7 @@ fn they_change_the_members_through_joint_states() {
             "Ours leaves a joint state by itself",
             "Theirs leaves a joint state by itself",
         ],
+        ..EVERYTHING
     });
 }
 
@@ -241,7 +232,6 @@ fn they_change_the_members_through_joint_states() {
 fn they_answer_each_others_reads() {
     run(Scenario {
         name: "they_answer_each_others_reads",
-        rounds: 2,
         acts: &[
             (Act::Propose, 10),
             (Act::Read, 12),
@@ -250,7 +240,6 @@ fn they_answer_each_others_reads() {
             (Act::Cut, 1),
             (Act::Mend, 1),
         ],
-        pause_max: TICK,
         loss_max: 0.1,
         has_short_logs: false,
         must_see: &[
@@ -259,6 +248,7 @@ fn they_answer_each_others_reads() {
             "Ours answers a read of Theirs, a follower",
             "Theirs answers a read of Ours, a follower",
         ],
+        ..EVERYTHING
     });
 }
 

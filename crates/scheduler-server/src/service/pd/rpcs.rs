@@ -1,5 +1,4 @@
-//! One function for each RPC, in the order of the service. What is longer than a question to the scheduler and its
-//! answer lies in the files beside.
+//! PD's RPCs. Those that need more than one call to the scheduler have their handlers in the neighbouring files.
 
 use std::time::Duration;
 
@@ -28,7 +27,33 @@ use crate::service::urls;
 /// How long clients wait for an election when they ask for the members. client-go gives up after 3 s.
 const LEADERLESS_MAX: Duration = Duration::from_millis(2500);
 
+/// Implements RPCs whose handlers are in other files. `(into_inner)` passes the message without the request's metadata.
+macro_rules! delegate {
+    ($($rpc:ident($request:ident) -> $response:ident = $handler:ident $(($unwrap:ident))?;)*) => {$(
+        async fn $rpc(&self, request: Request<pdpb::$request>) -> Answer<pdpb::$response> {
+            self.$handler(request$(.$unwrap())?).await.map(Response::new)
+        }
+    )*};
+}
+
 impl Pd for PdService {
+    delegate! {
+        update_gc_safe_point(UpdateGcSafePointRequest) -> UpdateGcSafePointResponse = on_update_gc_safe_point(into_inner);
+        get_gc_state(GetGcStateRequest) -> GetGcStateResponse = on_get_gc_state(into_inner);
+        get_all_keyspaces_gc_states(GetAllKeyspacesGcStatesRequest) -> GetAllKeyspacesGcStatesResponse = on_get_all_gc_states(into_inner);
+        advance_txn_safe_point(AdvanceTxnSafePointRequest) -> AdvanceTxnSafePointResponse = on_advance_txn_safe_point(into_inner);
+        advance_gc_safe_point(AdvanceGcSafePointRequest) -> AdvanceGcSafePointResponse = on_advance_gc_safe_point(into_inner);
+        set_gc_barrier(SetGcBarrierRequest) -> SetGcBarrierResponse = on_set_gc_barrier;
+        delete_gc_barrier(DeleteGcBarrierRequest) -> DeleteGcBarrierResponse = on_delete_gc_barrier;
+        update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse = on_update_service_gc_safe_point;
+        ask_split(AskSplitRequest) -> AskSplitResponse = on_ask_split(into_inner);
+        ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse = on_ask_batch_split(into_inner);
+        report_split(ReportSplitRequest) -> ReportSplitResponse = on_report_split(into_inner);
+        report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse = on_report_batch_split(into_inner);
+        split_regions(SplitRegionsRequest) -> SplitRegionsResponse = on_split_regions;
+        split_and_scatter_regions(SplitAndScatterRegionsRequest) -> SplitAndScatterRegionsResponse = on_split_and_scatter_regions;
+    }
+
     /// No header to check: this is how a client learns the cluster's id. Many clients give up, and some crash, when the answer
     /// names no leader, or one that is dead.
     async fn get_members(
@@ -366,62 +391,6 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetGcSafePointResponse { header, safe_point: safe_point.0 }))
     }
 
-    async fn update_gc_safe_point(
-        &self,
-        request: Request<pdpb::UpdateGcSafePointRequest>,
-    ) -> Answer<pdpb::UpdateGcSafePointResponse> {
-        self.on_update_gc_safe_point(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn get_gc_state(
-        &self,
-        request: Request<pdpb::GetGcStateRequest>,
-    ) -> Answer<pdpb::GetGcStateResponse> {
-        self.on_get_gc_state(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn get_all_keyspaces_gc_states(
-        &self,
-        request: Request<pdpb::GetAllKeyspacesGcStatesRequest>,
-    ) -> Answer<pdpb::GetAllKeyspacesGcStatesResponse> {
-        self.on_get_all_gc_states(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn advance_txn_safe_point(
-        &self,
-        request: Request<pdpb::AdvanceTxnSafePointRequest>,
-    ) -> Answer<pdpb::AdvanceTxnSafePointResponse> {
-        self.on_advance_txn_safe_point(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn advance_gc_safe_point(
-        &self,
-        request: Request<pdpb::AdvanceGcSafePointRequest>,
-    ) -> Answer<pdpb::AdvanceGcSafePointResponse> {
-        self.on_advance_gc_safe_point(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn set_gc_barrier(
-        &self,
-        request: Request<pdpb::SetGcBarrierRequest>,
-    ) -> Answer<pdpb::SetGcBarrierResponse> {
-        self.on_set_gc_barrier(request).await.map(Response::new)
-    }
-
-    async fn delete_gc_barrier(
-        &self,
-        request: Request<pdpb::DeleteGcBarrierRequest>,
-    ) -> Answer<pdpb::DeleteGcBarrierResponse> {
-        self.on_delete_gc_barrier(request).await.map(Response::new)
-    }
-
-    async fn update_service_gc_safe_point(
-        &self,
-        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
-    ) -> Answer<pdpb::UpdateServiceGcSafePointResponse> {
-        self.on_update_service_gc_safe_point(request).await.map(Response::new)
-    }
-
     /// The balancers scatter all regions in time: nothing is done beyond that, and it is done at once.
     async fn scatter_region(
         &self,
@@ -470,48 +439,6 @@ impl Pd for PdService {
         };
         let region_id = region.0;
         Ok(Response::new(pdpb::GetOperatorResponse { header, region_id, ..Default::default() }))
-    }
-
-    async fn ask_split(
-        &self,
-        request: Request<pdpb::AskSplitRequest>,
-    ) -> Answer<pdpb::AskSplitResponse> {
-        self.on_ask_split(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn ask_batch_split(
-        &self,
-        request: Request<pdpb::AskBatchSplitRequest>,
-    ) -> Answer<pdpb::AskBatchSplitResponse> {
-        self.on_ask_batch_split(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn report_split(
-        &self,
-        request: Request<pdpb::ReportSplitRequest>,
-    ) -> Answer<pdpb::ReportSplitResponse> {
-        self.on_report_split(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn report_batch_split(
-        &self,
-        request: Request<pdpb::ReportBatchSplitRequest>,
-    ) -> Answer<pdpb::ReportBatchSplitResponse> {
-        self.on_report_batch_split(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn split_regions(
-        &self,
-        request: Request<pdpb::SplitRegionsRequest>,
-    ) -> Answer<pdpb::SplitRegionsResponse> {
-        self.on_split_regions(request).await.map(Response::new)
-    }
-
-    async fn split_and_scatter_regions(
-        &self,
-        request: Request<pdpb::SplitAndScatterRegionsRequest>,
-    ) -> Answer<pdpb::SplitAndScatterRegionsResponse> {
-        self.on_split_and_scatter_regions(request).await.map(Response::new)
     }
 
     /// TiKV asks this at its start; there is no such recovery here.

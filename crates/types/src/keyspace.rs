@@ -1,0 +1,59 @@
+//! The state of a keyspace. Clients check it, and stores do not.
+
+/// The state of a keyspace. A keyspace passes through the states in this order, except that it can be enabled again while
+/// it is only disabled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum KeyspaceState {
+    /// Clients may use the keyspace.
+    #[default]
+    Enabled,
+    /// Clients may not use the keyspace until it is enabled again.
+    Disabled,
+    /// Clients may never use the keyspace again.
+    Archived,
+    /// The keyspace's data was removed.
+    Tombstone,
+}
+
+impl KeyspaceState {
+    /// All states, in order.
+    pub const ALL: [KeyspaceState; 4] = [
+        KeyspaceState::Enabled,
+        KeyspaceState::Disabled,
+        KeyspaceState::Archived,
+        KeyspaceState::Tombstone,
+    ];
+
+    /// The state's number on the wire.
+    pub fn to_byte(self) -> u8 {
+        self as u8
+    }
+
+    /// The state with this number on the wire.
+    pub fn from_byte(byte: u8) -> Option<KeyspaceState> {
+        KeyspaceState::ALL.get(usize::from(byte)).copied()
+    }
+
+    /// PD's name for the state.
+    pub fn name(self) -> &'static str {
+        match self {
+            KeyspaceState::Enabled => "ENABLED",
+            KeyspaceState::Disabled => "DISABLED",
+            KeyspaceState::Archived => "ARCHIVED",
+            KeyspaceState::Tombstone => "TOMBSTONE",
+        }
+    }
+
+    /// The state with this name, in any letter case.
+    pub fn parse(name: &str) -> Option<KeyspaceState> {
+        KeyspaceState::ALL.into_iter().find(|state| state.name().eq_ignore_ascii_case(name))
+    }
+
+    /// Whether a keyspace may change from this state to `next`.
+    pub fn may_become(self, next: KeyspaceState) -> bool {
+        use KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
+        let steps = [(Enabled, Disabled), (Disabled, Enabled), (Disabled, Archived)];
+        self == next || steps.contains(&(self, next)) || (self, next) == (Archived, Tombstone)
+    }
+}
