@@ -208,10 +208,7 @@ impl RegionCache {
                 (Code::StoreUnreachable, format!("store {store} has no address"))
             }
         };
-        match self.learn(route) {
-            true => Ok(()),
-            false => Err(Error::Scheduler { code, message }),
-        }
+        if self.learn(route) { Ok(()) } else { Err(Error::Scheduler { code, message }) }
     }
 
     /// Takes in what the scheduler said. False if it is of no use: nothing known, or older than what is known here.

@@ -10,9 +10,10 @@ impl Config {
     /// Leaves `HOST:PORT` of every address, also of those that were typed as URLs or several in one text. What is no address,
     /// or wants TLS where there are no certificates, stays as it is, for `validate.rs` to find.
     pub(super) fn tidy_addresses(&mut self) {
-        let host_port = match self.security.ca_path.as_os_str().is_empty() {
-            true => address::host_port,
-            false => address::host_port_with_tls,
+        let host_port = if self.security.ca_path.as_os_str().is_empty() {
+            address::host_port
+        } else {
+            address::host_port_with_tls
         };
         // An IPv6 address has many spellings, and addresses are compared as strings.
         let tidy = |text: &str| {

@@ -479,9 +479,10 @@ impl Layers {
         let is_ipv6 = listen.host.contains(':');
         let mut others = scheduler.initial_cluster.iter().chain(&scheduler.join);
         let ipv6 = machine.ipv6_address.filter(|_| is_ipv6);
-        let address = match others.any(|other| other.starts_with('[')) && is_ipv6 {
-            true => ipv6,
-            false => machine.address.or(ipv6),
+        let address = if others.any(|other| other.starts_with('[')) && is_ipv6 {
+            ipv6
+        } else {
+            machine.address.or(ipv6)
         };
         let (host, how) = match address {
             Some(ip) => {

@@ -155,9 +155,10 @@ pub fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String,
         }
     }
     for (name, value) in texts {
-        match Section::ALL.iter().any(|section| section.find(name).is_some()) {
-            true => tracing::info!(name, value, "a setting of placement was changed before"),
-            false => tracing::warn!(name, value, "a setting of placement is not known any more"),
+        if Section::ALL.iter().any(|section| section.find(name).is_some()) {
+            tracing::info!(name, value, "a setting of placement was changed before")
+        } else {
+            tracing::warn!(name, value, "a setting of placement is not known any more")
         }
     }
 }
@@ -169,12 +170,10 @@ impl ReplicationSettings {
     /// The setting, and a clause about its value.
     pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
         let ReplicationSettings { location_labels, isolation_level, .. } = self;
-        match isolation_level.is_empty() || location_labels.contains(isolation_level) {
-            true => Ok(()),
-            false => Err((
-                "replication.isolation-level",
-                "is one of replication.location-labels, or empty",
-            )),
+        if isolation_level.is_empty() || location_labels.contains(isolation_level) {
+            Ok(())
+        } else {
+            Err(("replication.isolation-level", "is one of replication.location-labels, or empty"))
         }
     }
 }
@@ -185,9 +184,10 @@ impl ScheduleSettings {
     /// # Errors
     /// The setting, and a clause about its value.
     pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
-        match 0.0 < self.low_space_ratio && self.low_space_ratio <= 1.0 {
-            true => Ok(()),
-            false => Err(("schedule.low-space-ratio", "is a share: more than 0, at most 1")),
+        if 0.0 < self.low_space_ratio && self.low_space_ratio <= 1.0 {
+            Ok(())
+        } else {
+            Err(("schedule.low-space-ratio", "is a share: more than 0, at most 1"))
         }
     }
 }

@@ -120,14 +120,12 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     writeln!(out, "impl<T: Transport> {ident}Client<T> {{")?;
     for method in &service.methods {
         let (request, answer) = (inside(&method.input_type), inside(&method.output_type));
-        let takes = match method.client_streaming {
-            true => format!("IntoStreamingRequest<Message = {request}>"),
-            false => format!("IntoRequest<{request}>"),
+        let takes = if method.client_streaming {
+            format!("IntoStreamingRequest<Message = {request}>")
+        } else {
+            format!("IntoRequest<{request}>")
         };
-        let returns = match method.server_streaming {
-            true => format!("Streaming<{answer}>"),
-            false => answer,
-        };
+        let returns = if method.server_streaming { format!("Streaming<{answer}>") } else { answer };
         writeln!(
             out,
             "pub async fn {}(&mut self, request: impl {takes}) -> Result<Response<{returns}>, Status> \

@@ -91,10 +91,8 @@ impl Config {
 
     /// Checks that the settings make sense together. Errors are [`Error::Config`] with the rule that is broken.
     pub fn validate(&self) -> Result<(), Error> {
-        let rule = |holds: bool, rule: &'static str| match holds {
-            true => Ok(()),
-            false => Err(Error::Config(rule)),
-        };
+        let rule =
+            |holds: bool, rule: &'static str| if holds { Ok(()) } else { Err(Error::Config(rule)) };
         rule(self.id != 0, "an id is not 0")?;
         rule(0 < self.heartbeat_ticks, "heartbeat_ticks is not 0")?;
         rule(self.heartbeat_ticks < self.election_ticks, "heartbeat_ticks < election_ticks")?;

@@ -44,9 +44,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let ticks = self.config.election_ticks;
         let handicap = u32::from(Config::PRIORITY_MAX - self.config.priority) * ticks;
         self.election_elapsed = 0;
-        self.election_timeout = match buggify!("raft: the shortest election timeout") {
-            true => ticks,
-            false => ticks + handicap + self.rng.range(0, ticks),
+        self.election_timeout = if buggify!("raft: the shortest election timeout") {
+            ticks
+        } else {
+            ticks + handicap + self.rng.range(0, ticks)
         };
     }
 
@@ -154,17 +155,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let (last_index, commit) = (self.log.last_index(), self.log.committed());
         let Ok(commit_term) = self.log.term(commit) else { return };
         let is_pre_vote = matches!(self.role, Role::PreCandidate(_));
-        let (term, body) = match is_pre_vote {
-            true => {
-                let body = MessageBody::PreVote { last_index, last_term, commit, commit_term };
-                (self.term + 1, body)
-            }
-            false => {
-                let transfer = campaign == Campaign::Transfer;
-                let body =
-                    MessageBody::Vote { last_index, last_term, commit, commit_term, transfer };
-                (self.term, body)
-            }
+        let (term, body) = if is_pre_vote {
+            let body = MessageBody::PreVote { last_index, last_term, commit, commit_term };
+            (self.term + 1, body)
+        } else {
+            let transfer = campaign == Campaign::Transfer;
+            let body = MessageBody::Vote { last_index, last_term, commit, commit_term, transfer };
+            (self.term, body)
         };
         let id = self.config.id;
         for to in self.conf.members() {

@@ -223,10 +223,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Role::Leader(leader) = &self.role else { return Lease::None };
         let id = self.config.id;
         if quorum::agree(&self.conf, |member| member == id) {
-            return match leader.has_committed_own(&self.log) {
-                true => Lease::Alone,
-                false => Lease::None,
-            };
+            return if leader.has_committed_own(&self.log) { Lease::Alone } else { Lease::None };
         }
         match leader.reads.lease_from {
             Some(from) if self.has_lease() => Lease::Ticks(self.now - from),

@@ -174,10 +174,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if let Err(index) = self.log.merge(entries)? {
             return Err(Error::Divergence { from, index });
         }
-        let known = match mutant!("commit_beyond_match") {
-            true => self.log.last_index(),
-            false => matched,
-        };
+        let known = if mutant!("commit_beyond_match") { self.log.last_index() } else { matched };
         self.hear_commit(commit.min(known));
         self.answer_append(from, matched, None)
     }
@@ -374,9 +371,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
         }
         for progress in leader.progress.iter().filter(|progress| progress.id != id) {
-            let commit = match mutant!("heartbeat_commits_unmatched") {
-                true => committed,
-                false => committed.min(progress.matched),
+            let commit = if mutant!("heartbeat_commits_unmatched") {
+                committed
+            } else {
+                committed.min(progress.matched)
             };
             let body = MessageBody::Heartbeat { commit, round };
             self.messages.push(Message { from: id, to: progress.id, term, body });
@@ -485,10 +483,8 @@ fn append_for<S: Storage>(
         _ => true,
     };
     let entries = if progress.next < end && may_have_entries {
-        let max_bytes = match buggify!("raft: one entry an append") {
-            true => 0,
-            false => config.max_message_bytes,
-        };
+        let max_bytes =
+            if buggify!("raft: one entry an append") { 0 } else { config.max_message_bytes };
         log.entries(progress.next, end, max_bytes)?
     } else {
         Vec::new()

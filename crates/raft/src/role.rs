@@ -203,10 +203,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// The leader's own log, as far as it is durable, counts like a follower's.
     pub(crate) fn note_own_progress(&mut self) {
         let (last, id, now) = (self.log.last_index(), self.config.id, self.now);
-        let durable = match mutant!("leader_counts_unsynced") {
-            true => last,
-            false => self.log.persisted(),
-        };
+        let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };
         let Some(own) = self.role.leader_mut().and_then(|leader| leader.get_mut(id)) else {
             return;
         };

@@ -258,10 +258,8 @@ impl Snapshots {
     }
 
     fn size(&self, path: &Path) -> Result<Option<u64>> {
-        let size = || match self.fs.exists(path)? {
-            true => self.fs.open(path)?.len().map(Some),
-            false => Ok(None),
-        };
+        let size =
+            || if self.fs.exists(path)? { self.fs.open(path)?.len().map(Some) } else { Ok(None) };
         size().map_err(|error| io(path, error))
     }
 }

@@ -163,11 +163,10 @@ impl Files {
         match (defect, error) {
             (Some(defect), _) => Error::of_file(&self.cert, defect),
             (None, rustls::Error::InconsistentKeys(_)) => {
-                let fix = match leaf.is_some_and(|leaf| leaf.is_ca()) {
-                    true => {
-                        "that file starts with a CA certificate, and must start with the certificate of this key"
-                    }
-                    false => "use the certificate and the key that were issued together",
+                let fix = if leaf.is_some_and(|leaf| leaf.is_ca()) {
+                    "that file starts with a CA certificate, and must start with the certificate of this key"
+                } else {
+                    "use the certificate and the key that were issued together"
                 };
                 Error::of_file(&self.key, format!("is not the key of {cert}: {fix}"))
             }

@@ -129,10 +129,7 @@ impl Cursor<'_> {
     /// [`Error::Key`] if a lock or a conflict is in the way: the next call goes on behind that key. All others are final.
     #[allow(clippy::should_implement_trait, reason = "an iterator can't lend")]
     pub fn next(&mut self) -> Result<Option<(&[u8], &[u8])>> {
-        match self.advance()? {
-            true => Ok(Some((&self.key, self.value()))),
-            false => Ok(None),
-        }
+        if self.advance()? { Ok(Some((&self.key, self.value()))) } else { Ok(None) }
     }
 
     /// Moves to the next pair; `false` at the end. Errors are those of [`next`](Cursor::next).
@@ -306,9 +303,10 @@ impl Cursor<'_> {
         } else {
             return Ok(None);
         };
-        match self.options.key_only {
-            true => Ok(Some(Bytes::new())),
-            false => load_value(self.snapshot, key, short, start_ts).map(Some),
+        if self.options.key_only {
+            Ok(Some(Bytes::new()))
+        } else {
+            load_value(self.snapshot, key, short, start_ts).map(Some)
         }
     }
 
@@ -413,9 +411,10 @@ pub(crate) fn first(
 ) -> Result<Box<dyn Iter>> {
     let mut iter = snapshot.iter(family, stored)?;
     if !stored.is_empty() {
-        match reverse {
-            false => iter.seek_to_first()?,
-            true => iter.seek_to_last()?,
+        if !reverse {
+            iter.seek_to_first()?
+        } else {
+            iter.seek_to_last()?
         };
     }
     Ok(iter)
@@ -424,9 +423,10 @@ pub(crate) fn first(
 /// The lock of `key` under a cursor, which moves on.
 fn take_lock(locks: &mut dyn Iter, key: &Key, reverse: bool) -> Result<Lock> {
     let lock = decode_lock(key.encoded(), locks.value())?;
-    match reverse {
-        false => locks.next()?,
-        true => locks.prev()?,
+    if !reverse {
+        locks.next()?
+    } else {
+        locks.prev()?
     };
     Ok(lock)
 }

@@ -50,10 +50,7 @@ impl Read<'_> {
             items.fill(self.cursor_past_locks(snapshot, range, how)?)?;
             let Some(lock) = items.first_lock(range)? else { return Ok(items.found) };
             items.forget_from(&lock);
-            match options.reverse {
-                false => rest.start = lock,
-                true => rest.end = behind(&lock),
-            }
+            if !options.reverse { rest.start = lock } else { rest.end = behind(&lock) }
         }
         items.fill(self.cursor(snapshot, &rest, how)?)?;
         Ok(items.found)
@@ -109,9 +106,10 @@ impl Items<'_> {
         let mut passed = range.clone();
         let is_full = self.found.len() == self.options.limit;
         if let (Some(Ok(last)), true) = (self.found.last(), is_full) {
-            match self.options.reverse {
-                false => passed.end = behind(&last.key),
-                true => passed.start = last.key.clone(),
+            if !self.options.reverse {
+                passed.end = behind(&last.key)
+            } else {
+                passed.start = last.key.clone()
             }
         }
         let stored = layout::stored_range(&passed);

@@ -71,10 +71,7 @@ impl Base {
     pub(super) async fn release(self) -> Extent {
         self.hold.release().await;
         let name = self.head.name();
-        match self.has_lapsed.into_inner() {
-            true => Extent::Lapsed(name),
-            false => Extent::Since(name),
-        }
+        if self.has_lapsed.into_inner() { Extent::Lapsed(name) } else { Extent::Since(name) }
     }
 
     /// Puts together what a range has now. False: `pieces` are worth nothing, and the range has to be read as if there were

@@ -146,12 +146,11 @@ impl Repository {
         let file = file.ok_or_else(|| Error::NotFound(format!("there is no {path}")))?;
         let manifest =
             Manifest::decode(&file).map_err(|error| Error::undecodable(path.clone(), error))?;
-        match manifest.head.name() == name {
-            true => Ok(manifest),
-            false => {
-                let what = format!("it is that of {}", manifest.head.name());
-                Err(Error::Damaged { name: path, what })
-            }
+        if manifest.head.name() == name {
+            Ok(manifest)
+        } else {
+            let what = format!("it is that of {}", manifest.head.name());
+            Err(Error::Damaged { name: path, what })
         }
     }
 

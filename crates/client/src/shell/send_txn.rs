@@ -202,14 +202,18 @@ pub(super) async fn exchange(
 fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::PrewriteRequest {
     use pb::prewrite_request::PessimisticAction;
     context.is_retry_request = prewrite.is_retry;
-    let action = |is_locked| match is_locked {
-        true => PessimisticAction::DoPessimisticCheck,
-        false => PessimisticAction::SkipPessimisticCheck,
+    let action = |is_locked| {
+        if is_locked {
+            PessimisticAction::DoPessimisticCheck
+        } else {
+            PessimisticAction::SkipPessimisticCheck
+        }
     };
     let is_pessimistic = prewrite.for_update_ts != TimeStamp::ZERO;
-    let pessimistic_actions = match is_pessimistic {
-        true => prewrite.mutations.iter().map(|one| action(one.is_locked).into()).collect(),
-        false => Vec::new(),
+    let pessimistic_actions = if is_pessimistic {
+        prewrite.mutations.iter().map(|one| action(one.is_locked).into()).collect()
+    } else {
+        Vec::new()
     };
     let mutations = prewrite.mutations.into_iter().map(|mutation| pb::Mutation {
         op: match mutation.op {
@@ -242,10 +246,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
 }
 
 fn lock_to_proto(lock: LockKeys, context: pb::Context) -> pb::PessimisticLockRequest {
-    let assertion = match lock.must_not_exist {
-        true => pb::Assertion::NotExist,
-        false => pb::Assertion::None,
-    };
+    let assertion = if lock.must_not_exist { pb::Assertion::NotExist } else { pb::Assertion::None };
     let mutations = lock.keys.into_iter().map(|key| pb::Mutation {
         op: pb::Op::PessimisticLock.into(),
         key,
@@ -284,10 +285,7 @@ fn check_to_proto(check: CheckStatus, context: pb::Context) -> pb::CheckTxnStatu
 
 /// All of it, or none.
 fn whole(errors: Vec<KeyError>, reply: Reply) -> Answered {
-    match errors.is_empty() {
-        true => Answered::ok(reply),
-        false => Answered::refused(errors),
-    }
+    if errors.is_empty() { Answered::ok(reply) } else { Answered::refused(errors) }
 }
 
 fn region(

@@ -331,12 +331,11 @@ impl Commit {
             ),
             false => error.kind() != Kind::Undetermined,
         };
-        match is_over {
-            true => {
-                let then = self.rollback(&error);
-                Output::Done(Finished { result: Err(error), then })
-            }
-            false => self.settle(now, error),
+        if is_over {
+            let then = self.rollback(&error);
+            Output::Done(Finished { result: Err(error), then })
+        } else {
+            self.settle(now, error)
         }
     }
 

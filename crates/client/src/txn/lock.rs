@@ -167,10 +167,7 @@ impl Lock {
         }
         if let Some(error) = newer {
             let wait = self.patience.wait(now, Obstacle::Conflict, Duration::MAX, error)?;
-            return Ok(match wait.is_zero() {
-                true => Output::Timestamp,
-                false => Output::Wait(wait),
-            });
+            return Ok(if wait.is_zero() { Output::Timestamp } else { Output::Wait(wait) });
         }
         let Some(left) = answered.left else {
             self.pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));

@@ -207,10 +207,7 @@ impl Resolver {
                 Action::None | Action::Pushed => self.end(met.lock.start_ts, met.keys, commit_ts),
             });
         }
-        let left = match met.is_own {
-            true => Duration::ZERO,
-            false => self.left(met.lock.start_ts, ttl_ms),
-        };
+        let left = if met.is_own { Duration::ZERO } else { self.left(met.lock.start_ts, ttl_ms) };
         match lock {
             Some(primary) if primary.is_async && !met.force_two_phases && left.is_zero() => {
                 self.ask_secondaries(met, primary)

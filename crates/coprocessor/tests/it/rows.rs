@@ -111,10 +111,8 @@ impl Rows<'_> {
 
 impl Source for Rows<'_> {
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()> {
-        let end = match range.end.is_empty() {
-            true => Bound::Unbounded,
-            false => Bound::Excluded(&range.end[..]),
-        };
+        let end =
+            if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         self.reading = self.pairs.range::<[u8], _>((Bound::Included(&range.start[..]), end));
         self.direction = direction;
         self.keys_only = keys_only;

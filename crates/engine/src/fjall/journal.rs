@@ -69,10 +69,8 @@ pub(super) fn make_durable(dir: &Path) -> Result<()> {
             let file = OpenOptions::new().read(true).write(true).open(path)?;
             write_again(&file, contents.end)?;
             // An older one is whole, or fjall says what is wrong with it.
-            let len = match age == 0 && contents.is_torn {
-                true => contents.end,
-                false => file.metadata()?.len(),
-            };
+            let len =
+                if age == 0 && contents.is_torn { contents.end } else { file.metadata()?.len() };
             // The length may be forgotten as well, unless it changes.
             file.set_len(len + 1)?;
             file.set_len(len)?;

@@ -59,15 +59,14 @@ impl View {
 
     pub(super) fn get(&self, family: Family, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
         let (held, seqno) = (self.family(family), self.snapshot.seqno());
-        let found = match held.is_whole {
-            true => match held.memtables.iter().find_map(|memtable| memtable.get(key, seqno)) {
+        let found = if held.is_whole {
+            match held.memtables.iter().find_map(|memtable| memtable.get(key, seqno)) {
                 Some(found) => Some(found),
                 None => held.in_tables(key, seqno)?,
-            },
-            false => {
-                let only = || Bound::Included(Slice::from(key));
-                self.range(family, &(only(), only())).next().transpose()?
             }
+        } else {
+            let only = || Bound::Included(Slice::from(key));
+            self.range(family, &(only(), only())).next().transpose()?
         };
         Ok(found.filter(|found| !found.is_tombstone()).map(|found| found.value))
     }

@@ -107,14 +107,14 @@ impl LogWriter {
             if asked.end {
                 return;
             }
-            let done = match asked.sync {
-                true => self.sync().map(|ticket| (ticket, false)),
-                false => self
-                    .writer
+            let done = if asked.sync {
+                self.sync().map(|ticket| (ticket, false))
+            } else {
+                self.writer
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .maintain(HOUSEKEEPING_BYTES)
-                    .map(|maintenance| (maintenance.durable, maintenance.more)),
+                    .map(|maintenance| (maintenance.durable, maintenance.more))
             };
             match done {
                 Ok((ticket, more)) => {

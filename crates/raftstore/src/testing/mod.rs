@@ -523,9 +523,10 @@ impl Cluster {
             }
             3 => {
                 let region_id = node.makes.pop_front().unwrap();
-                let descriptor = match self.makes_fail {
-                    true => None,
-                    false => node.snapshots.make(&*node.engine, region_id).unwrap(),
+                let descriptor = if self.makes_fail {
+                    None
+                } else {
+                    node.snapshots.make(&*node.engine, region_id).unwrap()
                 };
                 Input::SnapshotMade { region_id, descriptor }
             }

@@ -75,9 +75,10 @@ impl TryFrom<String> for Right {
             format!("\"{name}\" is no role: there are read, write, admin and peer")
         })?;
         let prefix = Bytes::from(typed::bytes::key(prefix)?);
-        match prefix.is_empty() || role <= Role::Write {
-            true => Ok(Right { role, prefix }),
-            false => Err(format!("the role {name} is for all keys, and takes no prefix")),
+        if prefix.is_empty() || role <= Role::Write {
+            Ok(Right { role, prefix })
+        } else {
+            Err(format!("the role {name} is for all keys, and takes no prefix"))
         }
     }
 }

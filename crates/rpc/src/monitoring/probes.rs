@@ -65,13 +65,15 @@ async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>)
         None => "+ storage is writable".to_owned(),
         Some(cause) => format!("- storage has stopped: {} [{}]", cause.message, cause.code),
     });
-    let (status, word) = match running && stopped.is_none() {
-        true => (StatusCode::OK, "ok\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "not ready\n"),
+    let (status, word) = if running && stopped.is_none() {
+        (StatusCode::OK, "ok\n")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
     };
-    match verbosity.verbose.is_some() || status != StatusCode::OK {
-        true => (status, format!("{}\n{word}", lines.join("\n"))).into_response(),
-        false => (status, word).into_response(),
+    if verbosity.verbose.is_some() || status != StatusCode::OK {
+        (status, format!("{}\n{word}", lines.join("\n"))).into_response()
+    } else {
+        (status, word).into_response()
     }
 }
 

@@ -179,9 +179,10 @@ async fn connection<S>(
     let connection = builder.serve_connection(stream, TowerToHyperService::new(service));
     let mut connection = WithHandlers::new(Box::pin(connection), handlers);
     let over = async {
-        match is_unwanted {
-            true => drop(timeout(UNWANTED_LASTS, until(&mut phase, Phase::Draining)).await),
-            false => until(&mut phase, Phase::Draining).await,
+        if is_unwanted {
+            drop(timeout(UNWANTED_LASTS, until(&mut phase, Phase::Draining)).await)
+        } else {
+            until(&mut phase, Phase::Draining).await
         }
     };
     let served = answers.serve(async move {

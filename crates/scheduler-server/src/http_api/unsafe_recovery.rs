@@ -31,9 +31,10 @@ async fn begin(State(majorities): State<QuorumRecovery>, body: String) -> Answer
 /// What was done so far.
 async fn show(State(majorities): State<QuorumRecovery>) -> Json<Value> {
     let stages = majorities.progress().stages;
-    match stages.is_empty() {
-        true => Json(json!([{ "info": "No on-going recovery." }])),
-        false => Json(stages.iter().map(stage_json).collect()),
+    if stages.is_empty() {
+        Json(json!([{ "info": "No on-going recovery." }]))
+    } else {
+        Json(stages.iter().map(stage_json).collect())
     }
 }
 

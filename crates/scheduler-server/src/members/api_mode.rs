@@ -27,9 +27,10 @@ impl Own {
 
     /// Notes whether the sender of `hello` accepts the first store's API mode.
     pub(super) fn hear_api_source(&self, hello: &MemberHello) {
-        match hello.adopts_api_mode {
-            true => self.requiring_api_mode().remove(&hello.from),
-            false => self.requiring_api_mode().insert(hello.from),
+        if hello.adopts_api_mode {
+            self.requiring_api_mode().remove(&hello.from)
+        } else {
+            self.requiring_api_mode().insert(hello.from)
         };
     }
 
@@ -43,9 +44,12 @@ impl Own {
     /// This member does not lead, or has stopped.
     pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode, Error> {
         let may_choose = self.may_choose_api_mode();
-        let chosen = self.scheduler.run(move |scheduler, _| match may_choose {
-            true => Ok(scheduler.choose_api_mode(wanted)),
-            false => Ok(scheduler.api_mode_answer()),
+        let chosen = self.scheduler.run(move |scheduler, _| {
+            if may_choose {
+                Ok(scheduler.choose_api_mode(wanted))
+            } else {
+                Ok(scheduler.api_mode_answer())
+            }
         });
         chosen.await
     }

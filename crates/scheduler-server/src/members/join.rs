@@ -168,9 +168,10 @@ async fn join(
     security: &Security,
 ) -> Result<(ClusterId, u64, ApiMode), StartError> {
     // Only a name that somebody has chosen must be the member's own.
-    let name = match config.node.name == Config::default().node.name {
-        true => String::new(),
-        false => config.node.name.clone(),
+    let name = if config.node.name == Config::default().node.name {
+        String::new()
+    } else {
+        config.node.name.clone()
     };
     let (mut said, mut known_for, mut api_mode) = (None, 0, config.storage.api);
     loop {

@@ -55,11 +55,12 @@ impl MembersService {
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
         let expected = self.own.scheduler.cluster_id();
-        match found == expected.0 {
-            true => Ok(()),
-            false => Err(Status::failed_precondition(format!(
+        if found == expected.0 {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition(format!(
                 "mismatch cluster id, need {expected} but got {found}"
-            ))),
+            )))
         }
     }
 

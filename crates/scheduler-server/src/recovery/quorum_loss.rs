@@ -219,9 +219,10 @@ impl QuorumRecovery {
             }
             has_acted |= plan.empty != seen;
             seen = plan.empty;
-            stage.info = match stage.actions.is_empty() {
-                true => "Unsafe recovery waits".to_owned(),
-                false => "Unsafe recovery brings regions back".to_owned(),
+            stage.info = if stage.actions.is_empty() {
+                "Unsafe recovery waits".to_owned()
+            } else {
+                "Unsafe recovery brings regions back".to_owned()
             };
             let is_news = self
                 .lock()

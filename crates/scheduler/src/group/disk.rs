@@ -265,12 +265,11 @@ impl Replicated {
         }
         let end = self.batch.end();
         let batch = std::mem::replace(&mut self.batch, Batch::new(end));
-        let data = match self.is_alone {
-            true => {
-                self.unwritten.get_or_insert_default().facts = Some(batch);
-                Bytes::new()
-            }
-            false => batch.into_data().into(),
+        let data = if self.is_alone {
+            self.unwritten.get_or_insert_default().facts = Some(batch);
+            Bytes::new()
+        } else {
+            batch.into_data().into()
         };
         let (index, _) = self.node.propose(data).expect("it takes proposals of any size");
         self.proposed.push_back((index, end));

@@ -34,10 +34,7 @@ fn holes<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Vec<KeyRange> {
         if start < range.start {
             holes.push(KeyRange { start: start.clone(), end: range.start.clone() });
         }
-        next = match range.end.is_empty() {
-            true => None,
-            false => Some(start.max(range.end.clone())),
-        };
+        next = if range.end.is_empty() { None } else { Some(start.max(range.end.clone())) };
     }
     holes.extend(next.map(|start| KeyRange { start, end: Bytes::new() }));
     holes

@@ -424,10 +424,8 @@ impl World {
                 let answer = s.gc_state(now);
                 self.show(answer, |GcState { txn_safe_point, gc_safe_point, barriers }| {
                     let barriers: Vec<_> = barriers.iter().map(draw_barrier).collect();
-                    let barriers = match barriers.is_empty() {
-                        true => "none".to_owned(),
-                        false => barriers.join(", "),
-                    };
+                    let barriers =
+                        if barriers.is_empty() { "none".to_owned() } else { barriers.join(", ") };
                     format!("txn {txn_safe_point}, GC {gc_safe_point}, barriers: {barriers}")
                 })
             }

@@ -267,9 +267,10 @@ impl Pair {
         // Regions begin at letters here, which no transactional key does.
         let is_cut = self.model.regions.iter().any(|info| !info.region.range.start.is_empty());
         let first = if is_cut { KeyMode::Raw } else { mode };
-        let expected = match self.model.bootstrapped {
-            true => Ok(format!("{:?}", self.model.key_mode.get_or_insert(first))),
-            false => Err("NotBootstrapped"),
+        let expected = if self.model.bootstrapped {
+            Ok(format!("{:?}", self.model.key_mode.get_or_insert(first)))
+        } else {
+            Err("NotBootstrapped")
         };
         (shown(actual), expected)
     }
@@ -277,13 +278,12 @@ impl Pair {
     fn gc_safe_point(&mut self) -> Outcome {
         let safe_point = self.rng.range(0..100);
         let actual = self.scheduler.update_gc_safe_point(self.now, TimeStamp(safe_point));
-        let expected = match self.model.bootstrapped {
-            true => {
-                let allowed = self.model.barrier(self.now.wall_ms / 1000).min(safe_point);
-                self.model.gc = self.model.gc.max(allowed);
-                Ok(format!("{:?}", TimeStamp(self.model.gc)))
-            }
-            false => Err("NotBootstrapped"),
+        let expected = if self.model.bootstrapped {
+            let allowed = self.model.barrier(self.now.wall_ms / 1000).min(safe_point);
+            self.model.gc = self.model.gc.max(allowed);
+            Ok(format!("{:?}", TimeStamp(self.model.gc)))
+        } else {
+            Err("NotBootstrapped")
         };
         (shown(actual), expected)
     }

@@ -80,9 +80,12 @@ async fn a_destroyed_range_is_gone_whatever_was_in_it() {
 
 /// The user's keys at which regions begin.
 fn starts(response: &SplitRegionResponse) -> Vec<Vec<u8>> {
-    let start = |region: &proto::metapb::Region| match region.start_key.is_empty() {
-        true => Vec::new(),
-        false => key::decode_exact(&region.start_key).expect("a transactional key"),
+    let start = |region: &proto::metapb::Region| {
+        if region.start_key.is_empty() {
+            Vec::new()
+        } else {
+            key::decode_exact(&region.start_key).expect("a transactional key")
+        }
     };
     response.regions.iter().map(start).collect()
 }

@@ -239,12 +239,11 @@ impl Storage {
         }
         inner.latch(KeyMode::Txn).await?;
         let executor = inner.executor();
-        let turn = match TURN_BYTES_MIN <= size {
-            true => {
-                let region = Bytes::copy_from_slice(&region.id.0.to_be_bytes());
-                Some(executor.turns.acquire(vec![region]).await)
-            }
-            false => None,
+        let turn = if TURN_BYTES_MIN <= size {
+            let region = Bytes::copy_from_slice(&region.id.0.to_be_bytes());
+            Some(executor.turns.acquire(vec![region]).await)
+        } else {
+            None
         };
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let latched = executor.latches.acquire(latched_keys).await;

@@ -213,10 +213,8 @@ impl Storage {
             return Err(stopped.into());
         }
         let regions = &self.inner.checks.regions;
-        let region = match ctx.takes_followers() {
-            true => regions.find(ctx)?.0,
-            false => regions.check(ctx)?,
-        };
+        let region =
+            if ctx.takes_followers() { regions.find(ctx)?.0 } else { regions.check(ctx)? };
         let asked = match ts {
             Some(ts) => replicated.ask_at(&region, ts),
             None => replicated.ask(&region, ctx.takes_followers()),
@@ -484,9 +482,10 @@ impl Inner {
                 Err(reason) => return Err(Error::KeyModeUnavailable { reason }),
             },
         };
-        match held == wanted {
-            true => Ok(self.replicated.record_key_mode(wanted)?),
-            false => Err(Error::KeyModeConflict { held, wanted }),
+        if held == wanted {
+            Ok(self.replicated.record_key_mode(wanted)?)
+        } else {
+            Err(Error::KeyModeConflict { held, wanted })
         }
     }
 

@@ -111,10 +111,7 @@ impl Storage {
             }
             Wanted::Range(_) | Wanted::Ranges(_) => inner.check_txn_read(ctx, &[])?,
         }
-        let past = match ctx.stale_read {
-            true => Some(self.past(ctx, at.version).await?),
-            false => None,
-        };
+        let past = if ctx.stale_read { Some(self.past(ctx, at.version).await?) } else { None };
         let is_past = matches!(past, Some(Ok(_)));
         let seen = match (past, leader) {
             (Some(Ok(seen)), _) => Ok((seen, false)),

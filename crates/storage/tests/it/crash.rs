@@ -91,10 +91,7 @@ fn round(seed: u64) -> usize {
             })
             .collect();
         for write in writes {
-            match write.wait() {
-                true => acknowledged += 1,
-                false => is_cut = true,
-            }
+            if write.wait() { acknowledged += 1 } else { is_cut = true }
         }
     }
 

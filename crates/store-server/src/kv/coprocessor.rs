@@ -173,11 +173,10 @@ impl Source for Rows<'_> {
     ) -> coprocessor::Result<()> {
         let options =
             CursorOptions { reverse: direction == Direction::Reverse, key_only: keys_only };
-        let range = match self.keyspace.is_empty() {
-            true => self.keys.intersect(range),
-            false => self
-                .keys
-                .intersect(&KeyRange::new(self.whole(&range.start), self.whole(&range.end))),
+        let range = if self.keyspace.is_empty() {
+            self.keys.intersect(range)
+        } else {
+            self.keys.intersect(&KeyRange::new(self.whole(&range.start), self.whole(&range.end)))
         };
         self.cursor = Some(self.read.cursor(self.snapshot, &range, options)?);
         Ok(())

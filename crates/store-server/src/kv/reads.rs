@@ -236,9 +236,10 @@ impl Reads {
     }
 
     fn busy(&self, why: &str) -> Error {
-        let retry_after = match self.pool.is_stopped() {
-            true => limits::RETRY_STOPPED_AFTER,
-            false => limits::RETRY_READS_AFTER,
+        let retry_after = if self.pool.is_stopped() {
+            limits::RETRY_STOPPED_AFTER
+        } else {
+            limits::RETRY_READS_AFTER
         };
         RegionError::ServerIsBusy { reason: format!("reads: {why}"), retry_after }.into()
     }

@@ -71,9 +71,10 @@ impl StoreData {
             if !keeps {
                 fs.create_dir_all(&path).map_err(|error| io(&path, error))?;
             }
-            let options = match keeps {
-                true => raft_log::Options::on_disk(disk::space(&path).0),
-                false => raft_log::Options::in_memory(),
+            let options = if keeps {
+                raft_log::Options::on_disk(disk::space(&path).0)
+            } else {
+                raft_log::Options::in_memory()
             };
             let options = raft_log::Options { cache_bytes, ..options };
             let opened = RaftLog::open(Arc::clone(&fs), &path.join("raft"), &options);

@@ -30,12 +30,11 @@ impl RecoveryService {
     /// Refuses who means another cluster; 0 means whichever this is.
     fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         let own = self.storage.ident().cluster_id;
-        match cluster_id == 0 || cluster_id == own.0 {
-            true => Ok(()),
-            false => {
-                let message = format!("this store is of cluster {own}, not of {cluster_id}");
-                Err(Status::failed_precondition(message))
-            }
+        if cluster_id == 0 || cluster_id == own.0 {
+            Ok(())
+        } else {
+            let message = format!("this store is of cluster {own}, not of {cluster_id}");
+            Err(Status::failed_precondition(message))
         }
     }
 

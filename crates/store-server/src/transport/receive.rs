@@ -112,9 +112,10 @@ pub(super) fn check_stores(
     from: StoreId,
     message: &StoreMessage,
 ) -> Result<(), WireError> {
-    match message.from.store_id == from && message.to.store_id == shared.own {
-        true => Ok(()),
-        false => Err(WireError::Invalid("stores of a message")),
+    if message.from.store_id == from && message.to.store_id == shared.own {
+        Ok(())
+    } else {
+        Err(WireError::Invalid("stores of a message"))
     }
 }
 

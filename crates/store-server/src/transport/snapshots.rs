@@ -345,9 +345,10 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
         && (descriptor.applied.index, descriptor.applied.term)
             == (snapshot.meta.index, snapshot.meta.term)
         && region.peer_on(message.to.store_id).is_some_and(|peer| peer.id == message.to.id);
-    match is_of_message {
-        true => Ok(descriptor),
-        false => Err(WireError::Invalid("snapshot: its message speaks of another one")),
+    if is_of_message {
+        Ok(descriptor)
+    } else {
+        Err(WireError::Invalid("snapshot: its message speaks of another one"))
     }
 }
 

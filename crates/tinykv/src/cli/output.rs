@@ -239,10 +239,8 @@ pub(crate) fn table(
             Align::Right => CellAlignment::Right,
         });
     }
-    let mut lines: Box<dyn Iterator<Item = String>> = match others.is_empty() {
-        true => Box::new(std::iter::empty()),
-        false => Box::new(table.lines()),
-    };
+    let mut lines: Box<dyn Iterator<Item = String>> =
+        if others.is_empty() { Box::new(std::iter::empty()) } else { Box::new(table.lines()) };
     let mut out = String::new();
     for cell in last_cells {
         let line = lines.next().unwrap_or_default() + &cell;

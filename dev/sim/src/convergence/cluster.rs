@@ -121,10 +121,7 @@ impl Cluster {
             store_add_limit: 2,
             store_remove_limit: 4,
             leader_tolerance: rng.range(1..=4),
-            change_style: match rng.chance(0.6) {
-                true => ChangeStyle::Joint,
-                false => ChangeStyle::OneByOne,
-            },
+            change_style: if rng.chance(0.6) { ChangeStyle::Joint } else { ChangeStyle::OneByOne },
             ..ScheduleConfig::default()
         };
         let options = WorldOptions {
@@ -525,9 +522,10 @@ impl Cluster {
         let mut new = old.info.clone();
         new.region.id = ids.region;
         let new_is_left = self.rng.chance(0.5);
-        let (left, right) = match new_is_left {
-            true => (&mut new.region, &mut old.info.region),
-            false => (&mut old.info.region, &mut new.region),
+        let (left, right) = if new_is_left {
+            (&mut new.region, &mut old.info.region)
+        } else {
+            (&mut old.info.region, &mut new.region)
         };
         left.range.end = middle.clone().into();
         right.range.start = middle.into();

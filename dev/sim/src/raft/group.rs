@@ -477,10 +477,8 @@ impl RaftGroup {
         let (_, conf) = self.judge.members();
         let target = *pick(&mut self.rng, &conf.members());
         let machine = self.ask();
-        let request = match self.rng.chance(0.15) {
-            true => Request::Campaign,
-            false => Request::Transfer(target),
-        };
+        let request =
+            if self.rng.chance(0.15) { Request::Campaign } else { Request::Transfer(target) };
         if let (Request::Transfer(_), Some(leader)) = (&request, self.leader()) {
             self.nemesis.hands_over(&mut self.world, leader);
         }

@@ -99,10 +99,7 @@ mod tests {
             let change = draw_change(&mut rng, &conf, &[5, 6], &BTreeSet::new());
             let Some(change) = change else { continue };
             assert!(conf.after(&change).is_ok());
-            match change.is_joint() {
-                true => joint += 1,
-                false => single += 1,
-            }
+            if change.is_joint() { joint += 1 } else { single += 1 }
         }
         assert!(joint > 100 && single > 100);
     }

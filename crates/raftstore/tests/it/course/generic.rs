@@ -109,13 +109,14 @@ impl Client {
             None if stops && !owes => return false,
             None if cluster.now() < self.rests_until => return owes,
             None => {
-                let want = match cluster.rng().chance(0.5) {
-                    true => Want::Change(Modify::Put {
+                let want = if cluster.rng().chance(0.5) {
+                    Want::Change(Modify::Put {
                         cf: types::Cf::Default,
                         key: key(self.id, self.puts),
                         value: bytes(&value(self.id, self.puts)),
-                    }),
-                    false => Want::Scan(self.range()),
+                    })
+                } else {
+                    Want::Scan(self.range())
                 };
                 self.operation.insert(Operation::new(want, cluster.now()))
             }

@@ -68,10 +68,7 @@ impl NetworkChaos {
         if self.partitions {
             let (mut one, mut other) = (Vec::new(), Vec::new());
             for store in 1..=course.stores {
-                match course.cluster.rng().chance(0.5) {
-                    true => one.push(store),
-                    false => other.push(store),
-                }
+                if course.cluster.rng().chance(0.5) { one.push(store) } else { other.push(store) }
             }
             course.heal();
             course.partition(&one, &other);
@@ -134,9 +131,10 @@ impl ConfChanger {
         assert!(now <= until, "never: {change:?}\n{}", course.cluster.describe());
         let Some((leader, region)) = leader_by_id(&course.cluster, change.region) else { return };
         let found = region.peers.iter().find(|peer| peer.id == change.peer.id);
-        let is_done = match change.adds {
-            true => found.is_some_and(|peer| peer.role == PeerRole::Voter),
-            false => found.is_none(),
+        let is_done = if change.adds {
+            found.is_some_and(|peer| peer.role == PeerRole::Voter)
+        } else {
+            found.is_none()
         };
         if is_done {
             self.change = None;

@@ -96,9 +96,10 @@ impl MemoryQuota {
     /// There never will be.
     pub async fn wait(&self, bytes: usize) -> Result<Held, Error> {
         let bytes_max = self.shared().budget.max();
-        match bytes <= bytes_max {
-            true => Ok(self.reserve(bytes.saturating_mul(2), self).await),
-            false => Err(too_large(bytes_max)),
+        if bytes <= bytes_max {
+            Ok(self.reserve(bytes.saturating_mul(2), self).await)
+        } else {
+            Err(too_large(bytes_max))
         }
     }
 

@@ -50,9 +50,10 @@ impl PdService {
         metadata: &MetadataMap,
         find: impl Fn(&Scheduler) -> Result<Answer<T>, Error> + Send + 'static,
     ) -> FoundOrNot<T> {
-        match metadata.contains_key(ALLOW_FOLLOWER) {
-            true => self.find_here(find).await,
-            false => self.split(self.scheduler.run(move |scheduler, _| find(scheduler)).await),
+        if metadata.contains_key(ALLOW_FOLLOWER) {
+            self.find_here(find).await
+        } else {
+            self.split(self.scheduler.run(move |scheduler, _| find(scheduler)).await)
         }
     }
 

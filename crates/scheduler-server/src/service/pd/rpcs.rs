@@ -199,9 +199,10 @@ impl Pd for PdService {
     ) -> Answer<pdpb::GetAllStoresResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
-        let filter = match request.exclude_tombstone_stores {
-            true => StoreFilter::ExceptTombstone,
-            false => StoreFilter::All,
+        let filter = if request.exclude_tombstone_stores {
+            StoreFilter::ExceptTombstone
+        } else {
+            StoreFilter::All
         };
         let found = self.scheduler.run(move |scheduler, _| scheduler.all_stores(filter)).await;
         let (header, stores) = self.split(found)?;

@@ -138,9 +138,10 @@ impl PdService {
             return Ok(());
         };
         let mode = self.run(|scheduler, _| scheduler.key_mode()).await?;
-        match is_allowed(&|bound| space.has_stored(bound, mode)) {
-            true => Ok(()),
-            false => Err(caller.refuse_keys(&space)),
+        if is_allowed(&|bound| space.has_stored(bound, mode)) {
+            Ok(())
+        } else {
+            Err(caller.refuse_keys(&space))
         }
     }
 

@@ -118,9 +118,8 @@ fn draw_peer_change(change: &PeerChange) -> String {
 
 /// `region 1 [a, m) 2/1: 11@1* 12@2 1000@4l(lags)`.
 pub(crate) fn draw_region(info: &RegionInfo) -> String {
-    let bound = |bytes: &[u8], open: &str| match bytes.is_empty() {
-        true => open.to_owned(),
-        false => key::display(bytes),
+    let bound = |bytes: &[u8], open: &str| {
+        if bytes.is_empty() { open.to_owned() } else { key::display(bytes) }
     };
     let peer = |peer: &Peer| {
         let role = match peer.role {

@@ -179,9 +179,10 @@ impl KvService {
     ) -> Result<(), Failure> {
         let locks = self.locks_on(context, keys, move |lock| lock.start_ts == start_ts).await?;
         let count = locks.len();
-        match self.verify(limits, locks, start_ts, Some(commit_ts)).await?.decided.len() == count {
-            true => Ok(()),
-            false => Err(unproven(limits, start_ts, Some(commit_ts))),
+        if self.verify(limits, locks, start_ts, Some(commit_ts)).await?.decided.len() == count {
+            Ok(())
+        } else {
+            Err(unproven(limits, start_ts, Some(commit_ts)))
         }
     }
 

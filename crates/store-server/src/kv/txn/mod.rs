@@ -153,9 +153,10 @@ impl KvService {
 
     pub(crate) async fn kv_scan(&self, request: ScanRequest) -> ScanResponse {
         // Backwards, the start is the upper bound.
-        let range = match request.reverse {
-            false => KeyRange { start: request.start_key, end: request.end_key },
-            true => KeyRange { start: request.end_key, end: request.start_key },
+        let range = if !request.reverse {
+            KeyRange { start: request.start_key, end: request.end_key }
+        } else {
+            KeyRange { start: request.end_key, end: request.start_key }
         };
         let options = ScanOptions {
             limit: request.limit as usize,
@@ -520,13 +521,11 @@ impl KvService {
 
     pub(crate) async fn kv_resolve_lock(&self, request: ResolveLockRequest) -> ResolveLockResponse {
         let context = context(request.context.as_ref());
-        let txns: BTreeMap<TimeStamp, TimeStamp> = match request.txn_infos.is_empty() {
-            true => [(TimeStamp(request.start_version), TimeStamp(request.commit_version))].into(),
-            false => {
-                let of =
-                    |txn: &proto::kvrpcpb::TxnInfo| (TimeStamp(txn.txn), TimeStamp(txn.status));
-                request.txn_infos.iter().map(of).collect()
-            }
+        let txns: BTreeMap<TimeStamp, TimeStamp> = if request.txn_infos.is_empty() {
+            [(TimeStamp(request.start_version), TimeStamp(request.commit_version))].into()
+        } else {
+            let of = |txn: &proto::kvrpcpb::TxnInfo| (TimeStamp(txn.txn), TimeStamp(txn.status));
+            request.txn_infos.iter().map(of).collect()
         };
         if let Some(limits) = self.limits() {
             let command = ResolveLocks { keys: request.keys, txns };

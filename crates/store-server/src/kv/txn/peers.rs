@@ -165,9 +165,10 @@ impl KvService {
             let (context, range, store) = self.locate(&keys[0]).await.map_err(Failure::busy)?;
             let count = keys.iter().take_while(|key| range.contains(&key::encode(key))).count();
             let request = build(context, &keys[..count.max(1)]);
-            let response = match store == self.storage().ident().store_id {
-                true => Ok(request.run_here(self).await),
-                false => self.call_store(store, |client| request.send(client)).await,
+            let response = if store == self.storage().ident().store_id {
+                Ok(request.run_here(self).await)
+            } else {
+                self.call_store(store, |client| request.send(client)).await
             };
             match response {
                 Ok(response) => match response.region_error() {
@@ -221,12 +222,11 @@ impl KvService {
                 start_key,
                 limit: LOCKS_PER_PAGE,
             };
-            let page = match store == self.storage().ident().store_id {
-                true => self.physical_scan_lock(request).await,
-                false => {
-                    self.call_store(store, |client| Box::pin(client.physical_scan_lock(request)))
-                        .await?
-                }
+            let page = if store == self.storage().ident().store_id {
+                self.physical_scan_lock(request).await
+            } else {
+                self.call_store(store, |client| Box::pin(client.physical_scan_lock(request)))
+                    .await?
             };
             if !page.error.is_empty() {
                 return Err(page.error);
@@ -270,9 +270,10 @@ impl KvService {
     /// A context with the cluster id and the API version that `user_key` needs.
     fn context_for(&self, user_key: &[u8]) -> Context {
         let ident = self.storage().ident();
-        let version = match ident.api == ApiMode::V2 && user_key.starts_with(b"x") {
-            true => kvrpcpb::ApiVersion::V2,
-            false => kvrpcpb::ApiVersion::V1,
+        let version = if ident.api == ApiMode::V2 && user_key.starts_with(b"x") {
+            kvrpcpb::ApiVersion::V2
+        } else {
+            kvrpcpb::ApiVersion::V1
         };
         Context {
             cluster_id: ident.cluster_id.0,

@@ -155,11 +155,10 @@ impl World {
             let kind = self.pick(kinds);
             changes.push(ConfChangeSingle { kind, id });
         }
-        let transition = match is_joint {
-            true => {
-                self.pick(&[Transition::Auto, Transition::JointImplicit, Transition::JointExplicit])
-            }
-            false => Transition::Auto,
+        let transition = if is_joint {
+            self.pick(&[Transition::Auto, Transition::JointImplicit, Transition::JointExplicit])
+        } else {
+            Transition::Auto
         };
         let change = ConfChange { transition, changes, context: bytes::Bytes::new() };
         // A node of theirs that is the only voter leads before its own vote and the end of its log are durable. After a
