@@ -75,7 +75,16 @@ pub(crate) const TEST: &str = "test";
 const GROUPS: Sources = Sources { crates: &["raft", "check"], files: &["dev/sim/"] };
 
 const STORES: Sources = Sources {
-    crates: &["raftstore", "storage", "txn", "scheduler", "store-control", "client", "check"],
+    crates: &[
+        "raftstore",
+        "storage",
+        "store-control",
+        "txn",
+        "scheduler",
+        "store-control",
+        "client",
+        "check",
+    ],
     files: &["dev/sim/"],
 };
 

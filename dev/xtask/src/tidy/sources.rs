@@ -9,8 +9,8 @@ use super::{
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Crates whose files are cores, unless they lie in a folder `shell`.
-const CORE_CRATES: [&str; 7] =
-    ["backup", "client", "raft", "raftstore", "scheduler", "storage", "txn"];
+const CORE_CRATES: [&str; 8] =
+    ["backup", "client", "raft", "raftstore", "scheduler", "storage", "store-control", "txn"];
 
 /// What a core must not name: it waits for nothing, starts nothing and asks nobody for the time.
 const NOT_IN_CORES: [&str; 16] = [
