@@ -23,7 +23,7 @@ dist:
 
 # A whole cluster in one process; stop it with Ctrl-C.
 dev:
-	cargo run --release -- dev
+	cargo run --profile quick -- dev
 
 test:
 	cargo test --workspace
