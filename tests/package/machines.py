@@ -104,7 +104,7 @@ def cluster(desk, lost, typed, checks):
     def is_well():
         # The last machine has no replicas when it is first there.
         said = desk.type(look)
-        assert " 3 stores " in said and "! " not in said, said
+        assert " 3 stores " in said and "! " not in said and "learner" not in said, said
         return True
 
     checks.equal("a cluster of three serves, and all is well", insist(is_well), True)

@@ -306,6 +306,7 @@ mod tests {
             cluster_id: 7_312_099,
             state,
             members: vec![member],
+            learners: Vec::new(),
             away: BTreeMap::new(),
             gives_timestamps: true,
             now_ms: NOW,
@@ -342,6 +343,25 @@ mod tests {
             ]
         );
         assert!(!status.healthy && status.regions.unavailable == 0);
+    }
+
+    #[test]
+    fn scheduler_learner_is_a_problem_unless_it_is_a_spare() {
+        let status = |members: u64, learners: &[u64]| {
+            let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
+            let mut facts = facts(stores, &[region(2, Some(1), &[])]);
+            let leader = facts.members[0].clone();
+            let member = |id| MemberInfo { id, is_leader: id == 1, ..leader.clone() };
+            facts.members = (1..=members).map(member).collect();
+            facts.learners = learners.to_vec();
+            let status = Status::new(&facts);
+            (status.healthy, status.problems.len(), status.notes.len())
+        };
+        assert_eq!(status(3, &[]), (true, 0, 0));
+        assert_eq!(status(3, &[2, 3]), (false, 2, 0));
+        assert_eq!(status(3, &[3]), (false, 1, 0));
+        assert_eq!(status(2, &[2]), (true, 0, 1));
+        assert_eq!(status(4, &[4]), (true, 0, 1));
     }
 
     #[test]

@@ -32,6 +32,8 @@ pub(in super::super) struct Facts {
     pub(in super::super) cluster_id: u64,
     pub(in super::super) state: ClusterState,
     pub(in super::super) members: Vec<MemberInfo>,
+    /// The ids of the scheduler members that do not vote.
+    pub(in super::super) learners: Vec<u64>,
     /// Members of the scheduler that do not answer this machine, and why not.
     pub(in super::super) away: BTreeMap<u64, String>,
     /// Whether there are timestamps. Without them transactions wait.
@@ -65,6 +67,7 @@ impl Facts {
     pub(in super::super) async fn ask(global: &Global, client: &Client) -> Result<Facts, CliError> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
+        let learners = client.learning_members().await?;
         let away = client.unreached_members(&members).await;
         // A scheduler that was restarted may be waiting for stores that are away.
         let timestamp = client.timestamp().await.ok();
@@ -102,6 +105,7 @@ impl Facts {
             cluster_id: client.cluster_id().0,
             state,
             members,
+            learners,
             away,
             gives_timestamps: timestamp.is_some(),
             now_ms,

@@ -78,6 +78,7 @@ impl Status {
             true => notes.extend(machines.to_text()),
             false => problems.extend(machines.to_text()),
         }
+        report_learners(facts, &mut problems, &mut notes);
         notes.extend(leaving(facts, &held));
         notes.extend(versions(facts));
         notes.extend(open_doors(&facts.open));
@@ -112,6 +113,24 @@ impl Status {
             certificates: facts.tls.listed(),
             roles_enforced: facts.tls.enforce_roles(),
         }
+    }
+}
+
+/// Reports scheduler members that do not vote.
+///
+/// The scheduler keeps an odd number of voters, so an even number of members leaves one learner as
+/// a spare. Any other learner awaits promotion. Until then the scheduler tolerates fewer failures
+/// than its member count suggests.
+fn report_learners(facts: &Facts, problems: &mut Vec<String>, notes: &mut Vec<String>) {
+    let members = facts.members.len();
+    match facts.learners[..] {
+        [] => {}
+        [spare] if members.is_multiple_of(2) => notes.push(format!(
+            "scheduler {spare} is a learner: it does not vote while the member count is even"
+        )),
+        _ => problems.extend(facts.learners.iter().map(|learner| {
+            format!("scheduler {learner} is still a learner and does not count towards the quorum")
+        })),
     }
 }
 
