@@ -51,6 +51,7 @@ struct Cli {
 
 /// Options that every subcommand takes.
 #[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct Global {
     /// Scheduler addresses or URLs, separated by commas or blanks [default: scheduler.endpoints, else 127.0.0.1:2379].
     #[arg(
@@ -68,13 +69,13 @@ pub struct Global {
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = output::parse_duration)]
     pub timeout: Duration,
     /// Certificates of the authority that the cluster's are from; with it connections are encrypted.
-    #[arg(long = "ca", global = true, value_name = "FILE", help_heading = "TLS")]
+    #[arg(long = "ca", global = true, value_name = "FILE", help_heading = "Global TLS options")]
     pub ca_path: Option<std::path::PathBuf>,
     /// The certificate to show.
-    #[arg(long = "cert", global = true, value_name = "FILE", help_heading = "TLS")]
+    #[arg(long = "cert", global = true, value_name = "FILE", help_heading = "Global TLS options")]
     pub cert_path: Option<std::path::PathBuf>,
     /// Its key.
-    #[arg(long = "key", global = true, value_name = "FILE", help_heading = "TLS")]
+    #[arg(long = "key", global = true, value_name = "FILE", help_heading = "Global TLS options")]
     pub key_path: Option<std::path::PathBuf>,
     /// Configuration file (TOML).
     #[arg(long, global = true, env = "TINYKV_CONFIG_FILE", value_name = "FILE")]

@@ -16,6 +16,7 @@ mod exchange;
 mod operations;
 mod processes;
 mod readme;
+mod reference;
 mod released;
 mod schedulers;
 mod transactions;
