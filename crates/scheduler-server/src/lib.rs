@@ -1,12 +1,12 @@
-//! The server of a scheduler: it puts the crate `scheduler` on the network.
+//! The scheduler's server, which exposes the `scheduler` crate over gRPC and HTTP.
 //!
-//! | module | job |
+//! | module | responsibility |
 //! |---|---|
-//! | `node` | opens the state, then starts and stops everything else |
-//! | `service` | the gRPC services: PD, keyspaces, etcd and the internal ones |
+//! | `node` | opens the scheduler's state, and starts and stops the other components |
+//! | `service` | gRPC services: PD, keyspaces, etcd and the internal APIs |
 //! | `http_api` | PD's HTTP API |
-//! | `members` | Raft messages between members, and joining a group |
-//! | `monitoring` | cluster metrics and log records |
+//! | `members` | Raft transport between scheduler members, and joining a group |
+//! | `monitoring` | cluster metrics and logging of store state changes |
 //! | [`recovery`] | recovery from quorum loss or a lost scheduler |
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Assembles a scheduler: its state on disk, its services, its clock.
+//! Assembles a scheduler member from its on-disk state, its services and its background tasks.
 
 use std::{
     net::SocketAddr,
@@ -55,8 +55,11 @@ pub struct SchedulerNode {
 }
 
 impl SchedulerNode {
-    /// Starts the scheduler number `nth` of a process, from 0; what it runs goes into `tasks`. An empty address opens
-    /// no socket. One that has others may follow, or wait for them, when this returns.
+    /// Starts the `nth` scheduler member of this process, counting from 0, and spawns its
+    /// background tasks on `tasks`.
+    ///
+    /// No socket is opened if the configured address is empty. In a group of several members, this
+    /// member may be a follower or may still be waiting for a quorum when this function returns.
     pub async fn start(
         config: &Arc<Config>,
         nth: usize,
@@ -103,38 +106,39 @@ impl SchedulerNode {
         Ok(SchedulerNode { addr, address, scheduler, own, local })
     }
 
-    /// What others dial to reach it.
+    /// Returns the advertised address.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Tells it where another one is. After a restart nobody else may know that.
+    /// Tells this member the address of `other`. After a restart, the recorded address may be out
+    /// of date.
     pub fn meet(&self, other: &SchedulerNode) {
         self.own.hear(other.scheduler.member_id(), other.address());
     }
 
-    /// Returns when somebody leads the cluster: one that is alone does so from the beginning.
+    /// Waits until the group has a leader. A single-member group has one from the start.
     pub async fn wait_for_leader(&self) {
         let mut leadership = self.scheduler.leadership();
         if leadership.borrow().leader.is_none() {
-            tracing::info!("waiting for most of the schedulers");
+            tracing::info!("waiting for a quorum of scheduler members");
         }
-        // One that has stopped says why elsewhere.
+        // The wait fails if the scheduler has stopped. `stop_on_failure` reports the cause.
         let _ = leadership.wait_for(|leadership| leadership.leader.is_some()).await;
     }
 
-    /// The bound address, if there is one.
+    /// Returns the listening address, or `None` if no socket is open.
     pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
-    /// Its services, for a store in the same process.
+    /// Returns this member's services for in-process calls from a store.
     pub fn local(&self) -> Arc<LocalScheduler> {
         Arc::clone(&self.local)
     }
 
-    /// Has another member lead, if one can. Whoever needs the leader then does not wait for an election when this process
-    /// is gone.
+    /// Transfers leadership to another member, if one is eligible. Clients then do not have to wait
+    /// for an election after this process exits.
     pub async fn hand_over(&self) {
         if self.scheduler.transfer_leader(None).is_ok() {
             let patience = limits::SCHEDULER_TICK * limits::SCHEDULER_ELECTION_TICKS;
@@ -142,15 +146,15 @@ impl SchedulerNode {
         }
     }
 
-    /// Makes its state durable and stops. Blocks.
+    /// Persists the scheduler's state and stops it. Blocks the calling thread.
     pub fn stop(self) {
         if let Err(error) = self.scheduler.shutdown() {
-            tracing::error!(%error, code = %error.code(), "the scheduler had stopped before");
+            tracing::error!(%error, code = %error.code(), "scheduler had already failed before shutdown");
         }
     }
 }
 
-/// Builds the services of the scheduler's port, and spawns the task that recovers from quorum loss.
+/// Builds the services on the scheduler's port, and spawns the quorum loss recovery task.
 fn services(
     pd: &PdService,
     internal: &PlacementService,
@@ -242,8 +246,8 @@ async fn open(
     Ok(scheduler)
 }
 
-/// Lets time pass, until the process drains: the window of timestamps stays ahead of the requests, and placement does
-/// its work.
+/// Ticks the scheduler until the process drains. Ticks keep the TSO window ahead of requests and
+/// drive scheduling.
 async fn keep_time(scheduler: SchedulerHandle, process: Process) {
     let mut ticks = tokio::time::interval(limits::TSO_UPDATE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -256,7 +260,7 @@ async fn keep_time(scheduler: SchedulerHandle, process: Process) {
     }
 }
 
-/// Says who leads, whenever that changes. One that is alone always does.
+/// Logs every leader change. A single-member group never changes its leader.
 async fn log_leaders(scheduler: SchedulerHandle, process: Process) {
     let mut leadership = scheduler.leadership();
     let mut said = *leadership.borrow();
@@ -272,18 +276,19 @@ async fn log_leaders(scheduler: SchedulerHandle, process: Process) {
         }
         let Leadership { serves, leader, .. } = said;
         match leader {
-            Some(_) if serves => tracing::info!("this scheduler leads now"),
+            Some(_) if serves => tracing::info!("became scheduler leader"),
             Some(leader) if leader != scheduler.member_id() => {
-                tracing::info!(leader, "another scheduler leads now");
+                tracing::info!(leader, "scheduler leader changed");
             }
-            // It was elected, and is about to serve.
+            // This member has won the election but is not serving yet.
             Some(_) => {}
-            None => tracing::info!("no scheduler leads"),
+            None => tracing::info!("scheduler has no leader"),
         }
     }
 }
 
-/// Says what the scheduler has learned from its stores, if that is not what its own data say.
+/// Warns that ID and TSO recovery found the scheduler's data to be stale, or that some stores did
+/// not report in time.
 fn log_lesson(lesson: &Lesson) {
     let Lesson { was_behind, silent, next_id, last_timestamp } = lesson;
     let silent: Vec<String> = silent.iter().map(StoreId::to_string).collect();
@@ -291,19 +296,18 @@ fn log_lesson(lesson: &Lesson) {
     match was_behind {
         true => tracing::warn!(
             next_id, %last_timestamp, silent,
-            "the scheduler's data are older than what its stores have seen, as after a restore: ids and timestamps go on \
-             well above that"
+            "scheduler data is older than the state that stores report, possibly after a restore; resuming ID and timestamp allocation well above the reported values"
         ),
         false => tracing::warn!(
             next_id,
             silent,
-            "some stores did not say in time which ids they have seen: ids go on a million above the highest one known"
+            "some stores did not report their highest ID in time; resuming ID allocation 1,000,000 above the highest known ID"
         ),
     }
 }
 
-/// Pushes the orders that placement has for stores, until the process drains. Not in the task that lets time pass:
-/// orders wait for the ids in them to be durable.
+/// Pushes pending operator steps to stores until the process drains. This is separate from the
+/// ticker task because a step must wait until the IDs it contains are durable.
 async fn push_orders(pd: PdService, process: Process) {
     let mut ticks = tokio::time::interval(limits::PATROL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -314,9 +318,9 @@ async fn push_orders(pd: PdService, process: Process) {
             () = &mut draining => return,
         }
         match pd.push_orders().await {
-            // The leader does it, and that may be this one again.
+            // Only the leader pushes steps. Keep running, because this member may be elected later.
             Ok(()) | Err(Error::NotLeader { .. }) => {}
-            // Whoever watches the scheduler says why it has stopped.
+            // The scheduler has stopped. `stop_on_failure` reports the cause.
             Err(_) => return,
         }
     }

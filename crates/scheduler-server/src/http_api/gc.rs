@@ -1,4 +1,5 @@
-//! Safe points over HTTP: where garbage collection is, who holds it back, and a way to make somebody let go.
+//! HTTP handlers that show the GC safe point and the service safe points, and delete a service safe
+//! point.
 
 use axum::extract::{Path, State};
 use scheduler::ServiceSafePoint;
@@ -7,10 +8,10 @@ use serde_json::{Value, json};
 use super::{Answer, ask, done};
 use crate::service::pd::{PdService, is_owner_record};
 
-/// The service whose wish is the txn safe point.
+/// The service ID under which the txn safe point is listed.
 const GC_WORKER: &str = "gc_worker";
 
-/// The safe points, and what holds them back.
+/// Returns the GC safe point, the txn safe point and the service safe points that hold them back.
 pub(super) async fn safe_points(State(pd): State<PdService>) -> Answer {
     let (state, now_s) = ask(&pd, |scheduler, now| {
         let state = scheduler.gc_state(now)?;
@@ -31,7 +32,7 @@ pub(super) async fn safe_points(State(pd): State<PdService>) -> Answer {
     })))
 }
 
-/// Takes away what a service holds garbage collection back with.
+/// Deletes a service safe point, so that it no longer blocks GC.
 pub(super) async fn let_go(State(pd): State<PdService>, Path(id): Path<String>) -> Answer {
     ask(&pd, move |scheduler, now| scheduler.remove_gc_barrier(now, id.as_bytes())).await?;
     done("Delete service GC safepoint successfully.")

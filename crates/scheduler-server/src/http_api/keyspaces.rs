@@ -1,4 +1,5 @@
-//! Keyspaces, below `/pd/api/v2`. Clients read them over gRPC (`service/keyspace.rs`).
+//! HTTP handlers for keyspaces, under `/pd/api/v2`. Clients look up keyspaces over gRPC instead
+//! (see `service/keyspace.rs`).
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ pub(super) fn router() -> Router<PdService> {
         .route("/keyspaces/{name}/state", put(set_state))
 }
 
-/// What a new keyspace is to be.
+/// The body of a request to create a keyspace.
 #[derive(Deserialize)]
 struct Wanted {
     #[serde(default)]
@@ -36,7 +37,7 @@ struct Wanted {
 impl Wanted {
     fn parse(body: &str) -> Result<Wanted, Refused> {
         serde_json::from_str(body)
-            .map_err(|error| Refused::bad_request(format!("the body: {error}")))
+            .map_err(|error| Refused::bad_request(format!("invalid request body: {error}")))
     }
 
     async fn create(self, pd: &PdService) -> Answer {
@@ -47,20 +48,21 @@ impl Wanted {
     }
 }
 
-/// Makes a keyspace of `{"name": N, "config": {}}`, with an id that nobody has.
+/// Creates a keyspace from `{"name": N, "config": {}}` and allocates an unused ID for it.
 async fn create(State(pd): State<PdService>, body: String) -> Answer {
     Wanted { id: None, ..Wanted::parse(&body)? }.create(&pd).await
 }
 
-/// `POST keyspaces/id`: the same with an id that the body names, for data that are there already. A keyspace may be called `id`,
-/// too, and `GET` reads that one.
+/// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body, for data
+/// that already exists under that ID. The route is shared with `GET keyspaces/{name}` because a
+/// keyspace may be named `id`.
 async fn create_with_id(
     State(pd): State<PdService>,
     Path(path): Path<String>,
     body: String,
 ) -> Answer {
     if path != "id" {
-        return Err(Refused(StatusCode::NOT_FOUND, format!("nothing is made at keyspaces/{path}")));
+        return Err(Refused(StatusCode::NOT_FOUND, format!("cannot POST to keyspaces/{path}: use keyspaces or keyspaces/id")));
     }
     let wanted = Wanted::parse(&body)?;
     if wanted.id.is_none() {
@@ -77,7 +79,7 @@ async fn by_id(State(pd): State<PdService>, Path(id): Path<u32>) -> Answer {
     Ok(Json(to_json(&*ask(&pd, move |scheduler, _| scheduler.keyspace_by_id(id)).await?)))
 }
 
-/// Where a list begins, and how long it is.
+/// Pagination parameters for listing keyspaces.
 #[derive(Deserialize)]
 struct Page {
     #[serde(default)]
@@ -86,17 +88,17 @@ struct Page {
     limit: String,
 }
 
-/// The keyspaces from `page_token` on: `limit` of them, or all.
+/// Lists up to `limit` keyspaces, starting at `page_token`. A missing or zero limit means no limit.
 async fn all(State(pd): State<PdService>, Query(page): Query<Page>) -> Answer {
     let number = |text: &str, name| match text {
         "" => Ok(0),
         text => {
-            text.parse::<u32>().map_err(|_| Refused::bad_request(format!("{name} is a number")))
+            text.parse::<u32>().map_err(|_| Refused::bad_request(format!("invalid {name}: expected a non-negative integer")))
         }
     };
     let from = number(&page.page_token, "page_token")?;
     let limit = usize::try_from(number(&page.limit, "limit")?).unwrap_or(usize::MAX);
-    // One more says where the next page begins.
+    // Fetch one extra keyspace. Its ID is the next page token.
     let wanted = if limit == 0 { 0 } else { limit.saturating_add(1) };
     let mut found = ask(&pd, move |scheduler, _| Ok(scheduler.all_keyspaces(from, wanted))).await?;
     let next = if limit == 0 { Vec::new() } else { found.split_off(limit.min(found.len())) };
@@ -106,7 +108,8 @@ async fn all(State(pd): State<PdService>, Query(page): Query<Page>) -> Answer {
     })))
 }
 
-/// Says whether clients may use a keyspace: `{"state": "disabled"}`.
+/// Changes a keyspace's state, which controls whether clients may use it. Example body:
+/// `{"state": "disabled"}`.
 async fn set_state(State(pd): State<PdService>, Path(name): Path<String>, body: String) -> Answer {
     let state = super::object(&body)?;
     let state = state.get("state").and_then(Value::as_str).and_then(KeyspaceState::parse);

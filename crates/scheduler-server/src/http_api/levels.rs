@@ -1,4 +1,5 @@
-//! The cluster's feature level. A path of our own: PD has a cluster version, which follows from those of the stores.
+//! HTTP handlers for the cluster's feature level. This route is a tinykv extension. PD instead
+//! derives a cluster version from the store versions.
 
 use axum::{Json, extract::State};
 use serde_json::{Value, json};
@@ -7,7 +8,7 @@ use types::FeatureLevel;
 use super::{Answer, Refused, ask, object};
 use crate::service::pd::PdService;
 
-/// The level, and the newest one that each store knows.
+/// Returns the cluster's feature level and the highest level that each store supports.
 pub(super) async fn show(State(pd): State<PdService>) -> Answer {
     let levels = ask(&pd, |scheduler, _| scheduler.levels()).await?;
     let stores = levels
@@ -21,14 +22,15 @@ pub(super) async fn show(State(pd): State<PdService>) -> Answer {
     })))
 }
 
-/// Raises it to `{"level": N}`, or without a body to the newest one that the scheduler knows.
+/// Raises the feature level to `N`, given the body `{"level": N}`. An empty body selects the
+/// highest level that this scheduler supports.
 pub(super) async fn raise(State(pd): State<PdService>, body: String) -> Answer {
     let level = match body.trim() {
         "" => FeatureLevel::NEWEST,
         body => {
             let level = object(body)?.get("level").and_then(Value::as_u64);
             let level = level.and_then(|level| u32::try_from(level).ok());
-            FeatureLevel(level.ok_or_else(|| Refused::bad_request("level takes a whole number"))?)
+            FeatureLevel(level.ok_or_else(|| Refused::bad_request("invalid level: expected a non-negative integer"))?)
         }
     };
     ask(&pd, move |scheduler, _| scheduler.raise_level(level)).await?;

@@ -1,4 +1,4 @@
-//! The members of the scheduler: who they are, which of them leads, and changes of both.
+//! HTTP handlers that list and remove scheduler members, and show and transfer leadership.
 
 use axum::{
     Extension, Json, Router,
@@ -30,7 +30,7 @@ pub(super) fn router() -> Router<PdService> {
         .route("/leader/transfer/{name}", post(transfer))
 }
 
-/// Each member that answers is healthy.
+/// Reports each member's health. A member is healthy if it responds with this cluster's ID.
 async fn health(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> Answer {
     let (members, _) = pd.members()?;
     let health = members.iter().map(|member| async {

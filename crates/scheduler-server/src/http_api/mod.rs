@@ -1,8 +1,9 @@
-//! PD's HTTP paths on the scheduler's port, with PD's shapes, as far as clients, scripts and pd-ctl use them.
+//! The subset of PD's HTTP API that clients, scripts and pd-ctl use, served on the scheduler's port
+//! in PD's JSON format.
 //!
-//! Everything is asked of the scheduler behind [`PdService`]: HTTP and gRPC cannot tell different stories. Keys are
-//! upper-case hex, as PD prints them. What can be changed is where the replicas are (`stores.rs`, `operators.rs`) and
-//! how much is done about it at once (`settings.rs`).
+//! All handlers query the scheduler behind [`PdService`], so HTTP and gRPC responses are
+//! consistent. Keys are printed as upper-case hex, as in PD. Callers can change replica placement
+//! (`stores.rs`, `operators.rs`) and scheduling limits (`settings.rs`).
 
 mod gc;
 mod keyspaces;
@@ -34,7 +35,7 @@ use types::catalogue::CATALOGUE;
 
 use crate::{recovery::quorum_loss::QuorumRecovery, service::pd::PdService};
 
-/// The paths of a scheduler.
+/// Builds the scheduler's HTTP router.
 pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) -> Router {
     let api = Router::new()
         .route("/version", get(async || Json(json!({ "version": format!("v{TIKV_VERSION}") }))))
@@ -77,7 +78,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) 
         .merge(probes::router(probes))
 }
 
-/// A refusal with PD's body, a JSON string.
+/// An error response. As in PD, the body is a JSON string.
 #[derive(Debug)]
 struct Refused(StatusCode, String);
 
@@ -129,7 +130,7 @@ impl IntoResponse for Refused {
 
 type Answer = Result<Json<Value>, Refused>;
 
-/// Asks the core, and waits until the answer is durable.
+/// Runs `call` on the scheduler core, and waits until the state behind its result is durable.
 async fn ask<T: Send + 'static>(
     pd: &PdService,
     call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Answer<T>> + Send,
@@ -137,12 +138,13 @@ async fn ask<T: Send + 'static>(
     Ok(pd.scheduler().run(call).await?)
 }
 
-/// The object in a request's body, whatever its content type says: curl calls everything a form.
+/// Parses a request body as a JSON object. The content type is ignored because curl labels every
+/// body as a form by default.
 fn object(body: &str) -> Result<Map<String, Value>, Refused> {
-    serde_json::from_str(body).map_err(|error| Refused::bad_request(format!("the body: {error}")))
+    serde_json::from_str(body).map_err(|error| Refused::bad_request(format!("invalid request body: {error}")))
 }
 
-/// PD's answer to a change that was made: a sentence.
+/// Returns PD's response to a successful change, which is a message encoded as a JSON string.
 fn done(sentence: &str) -> Answer {
     Ok(Json(sentence.into()))
 }
@@ -177,7 +179,7 @@ async fn error_by_code(Path(code): Path<String>) -> Response {
         Some(code) => Json(error_entry(code.entry())).into_response(),
         None => (
             StatusCode::NOT_FOUND,
-            Json(json!({ "title": format!("no error has the code {code}") })),
+            Json(json!({ "title": format!("unknown error code {code}") })),
         )
             .into_response(),
     }

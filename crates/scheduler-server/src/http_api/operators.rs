@@ -1,4 +1,4 @@
-//! What is being done to regions, and what somebody wants done to them.
+//! HTTP handlers that list, create and cancel operators.
 
 use axum::{
     Json,
@@ -11,16 +11,16 @@ use types::{Bytes, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
 use super::{Answer, Refused, ask, done, object, regions::from_hex};
 use crate::service::pd::PdService;
 
-/// Keys at which a region is split at once.
+/// Maximum number of split keys in one operator.
 const CUTS_MAX: usize = SPLIT_REGIONS_MAX as usize;
 
-/// Everything that is being done, one line each.
+/// Lists the running operators, one line each.
 pub(super) async fn all(State(pd): State<PdService>) -> Answer {
     let operators = ask(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
     Ok(Json(operators.iter().map(line).collect()))
 }
 
-/// What is being done to a region, or was done in the last minutes.
+/// Returns the region's running operator, or the one that finished in the last few minutes.
 pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) -> Answer {
     let info = ask(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
     let status = match info.status {
@@ -33,7 +33,7 @@ pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) ->
     Ok(Json(format!("status: {status}, operator: {}", line(&info)).into()))
 }
 
-/// Has something done to a region.
+/// Creates an operator for a region.
 pub(super) async fn add(State(pd): State<PdService>, body: String) -> Answer {
     let (region, mut change) = wanted(&object(&body)?)?;
     let left = match &mut change {
@@ -44,18 +44,19 @@ pub(super) async fn add(State(pd): State<PdService>, body: String) -> Answer {
     match left {
         0 => done("The operator is created."),
         left => done(&format!(
-            "The operator is created. It splits the region at the first {CUTS_MAX} keys: ask again for the other {left}."
+            "The operator is created. It splits the region at the first {CUTS_MAX} keys. Send another request for the remaining {left}."
         )),
     }
 }
 
-/// Gives up what is being done to a region.
+/// Cancels the region's running operator.
 pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>) -> Answer {
     ask(&pd, move |scheduler, _| scheduler.cancel_operator(RegionId(region))).await?;
     done("The pending operator is canceled.")
 }
 
-/// What balances by itself. It is always there; its limits turn it off.
+/// Lists the balance schedulers. They cannot be removed, but setting their limits to zero disables
+/// them.
 pub(super) async fn schedulers() -> Json<Value> {
     Json(json!(["balance-leader-scheduler", "balance-region-scheduler"]))
 }
@@ -70,7 +71,7 @@ fn line(info: &OperatorInfo) -> String {
     )
 }
 
-/// The change that a request wants, in PD's words.
+/// Parses a request in PD's format into the target region and the requested change.
 fn wanted(request: &Map<String, Value>) -> Result<(RegionId, Change), Refused> {
     let number = |name: &str| {
         let value = request.get(name).and_then(Value::as_u64);
@@ -88,8 +89,7 @@ fn wanted(request: &Map<String, Value>) -> Result<(RegionId, Change), Refused> {
         "split-region" => Change::Split { keys: split_keys(request)? },
         other => {
             let message = format!(
-                "there is no operator {other} here, but transfer-leader, transfer-peer, add-peer, remove-peer and \
-                 split-region"
+                "unsupported operator {other}: expected transfer-leader, transfer-peer, add-peer, remove-peer or split-region"
             );
             return Err(Refused::bad_request(message));
         }
@@ -97,7 +97,8 @@ fn wanted(request: &Map<String, Value>) -> Result<(RegionId, Change), Refused> {
     Ok((RegionId(number("region_id")?), change))
 }
 
-/// The keys at which a region is to be split, in hex and in stored form; none: in the middle.
+/// Parses the split keys, which are hex strings of keys in their stored encoding. An empty result
+/// means splitting the region in the middle.
 fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, Refused> {
     let by_key = request
         .get("policy")
@@ -110,7 +111,7 @@ fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, Refused> {
         (false, _) => return Ok(Vec::new()),
     };
     let key = |key: &Value| {
-        let text = key.as_str().ok_or_else(|| Refused::bad_request("keys are texts in hex"))?;
+        let text = key.as_str().ok_or_else(|| Refused::bad_request("invalid split key: expected a hex string"))?;
         from_hex(text)
     };
     keys.iter().map(key).collect()
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     fn read(request: Value) -> Result<(RegionId, Change), String> {
-        wanted(request.as_object().expect("is an object")).map_err(|refused| refused.1)
+        wanted(request.as_object().expect("request should be a JSON object")).map_err(|refused| refused.1)
     }
 
     #[test]
@@ -164,14 +165,14 @@ mod tests {
             (json!({ "region_id": 2 }), "missing operator name"),
             (json!({ "name": "add-peer", "store_id": 4 }), "missing region_id"),
             (json!({ "name": "add-peer", "region_id": 2 }), "missing store_id"),
-            (json!({ "name": "merge-region", "source_region_id": 2 }), "no operator merge-region"),
+            (json!({ "name": "merge-region", "source_region_id": 2 }), "unsupported operator merge-region"),
             (json!({ "name": "split-region", "region_id": 2, "policy": "usekey" }), "missing keys"),
             (
                 json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["x"] }),
-                "no key in hex",
+                "invalid hex key",
             ),
         ] {
-            let error = read(request).expect_err("is no request");
+            let error = read(request).expect_err("request should be rejected");
             assert!(error.contains(why), "{error}");
         }
     }

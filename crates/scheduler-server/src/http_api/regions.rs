@@ -1,4 +1,4 @@
-//! The regions as the scheduler knows them.
+//! HTTP handlers that return the scheduler's view of regions.
 
 use std::{io::Write as _, sync::Arc};
 
@@ -15,26 +15,26 @@ use types::{Bytes, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
 use super::{Answer, Refused, ask};
 use crate::service::pd::PdService;
 
-/// How many regions a scan shows that names no limit.
+/// Default number of regions that a scan returns.
 const SCAN_LIMIT: usize = 16;
 
-/// How many regions are looked at together, and how many are written out: a millisecond or two. In between others have
-/// their turn, timestamps above all.
+/// Batch sizes for scanning and for serializing regions. A batch takes 1-2 ms. Handlers yield
+/// between batches so that other tasks, especially TSO requests, are not delayed.
 const LOOKED_AT_ONCE: usize = 1024;
 const WRITTEN_AT_ONCE: usize = 32;
 
-/// All regions.
+/// Lists all regions.
 pub(super) async fn all(State(pd): State<PdService>) -> Listed {
     regions_where(&pd, |_, _, _| true).await
 }
 
-/// How many regions there are.
+/// Returns the number of regions.
 pub(super) async fn count(State(pd): State<PdService>) -> Answer {
     let count = ask(&pd, |scheduler, _| scheduler.region_count()).await?;
     Ok(Json(json!({ "count": count })))
 }
 
-/// The regions from `key` on, up to `end_key`: `limit` of them at most, or all if that is negative.
+/// Lists up to `limit` regions from `key` to `end_key`. A zero or negative limit means no limit.
 pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQuery) -> Listed {
     let query = query.unwrap_or_default();
     let key = |name| stored_key(value(&query, name), &query);
@@ -45,19 +45,19 @@ pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQu
             .ok()
             .and_then(|limit| limit.parse::<i64>().ok())
             .map(|limit| usize::try_from(limit).unwrap_or(0))
-            .ok_or_else(|| Refused::bad_request("limit is a number"))?,
+            .ok_or_else(|| Refused::bad_request("invalid limit: expected an integer"))?,
     };
     let limit = if limit == 0 { usize::MAX } else { limit };
     Ok(list(&look(&pd, range, limit, |_, _| true).await?).await)
 }
 
-/// The regions with a replica on a store.
+/// Lists the regions that have a peer on the given store.
 pub(super) async fn of_store(State(pd): State<PdService>, Path(id): Path<u64>) -> Listed {
     regions_where(&pd, move |_, info, _| info.region.peer_on(StoreId(id)).is_some()).await
 }
 
-/// The regions that lack something, or have too much of it, in PD's words; and with a word of ours those that stand still when
-/// one machine fails.
+/// Lists the regions that match one of PD's checks, such as `miss-peer`. The `one-machine` check is
+/// a tinykv extension. It lists the regions that would lose quorum if a single machine failed.
 pub(super) async fn with_trouble(State(pd): State<PdService>, Path(what): Path<String>) -> Listed {
     let has_trouble: fn(&Scheduler, &RegionInfo, usize) -> bool = match what.as_str() {
         "miss-peer" => |_, info, wanted| info.region.peers.len() < wanted,
@@ -69,19 +69,21 @@ pub(super) async fn with_trouble(State(pd): State<PdService>, Path(what): Path<S
         }
         "empty-region" => |_, info, _| info.approximate_size <= types::limits::REGION_WEIGHT_MIN,
         "one-machine" => |scheduler, info, _| scheduler.stops_with_a_machine(info),
-        _ => return Err(Refused::bad_request(format!("no check is called {what}"))),
+        _ => return Err(Refused::bad_request(format!("unknown region check {what}"))),
     };
     regions_where(&pd, has_trouble).await
 }
 
-/// One region by its id.
+/// Returns the region with the given ID.
 pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> Answer {
     one(ask(&pd, move |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?)
 }
 
-/// The region that has a key, in stored form: percent-encoded, or with `?format=hex` in hex.
+/// Returns the region that contains a key. The key is in its stored encoding, and is either
+/// percent-encoded or, with `?format=hex`, hex-encoded.
 pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> Answer {
-    // A key is bytes, and extractors of paths take text only.
+    // Parse the URI directly because keys are arbitrary bytes and axum's path extractors accept
+    // only UTF-8.
     let (_, key) = uri.path().rsplit_once('/').unwrap_or_default();
     let key = stored_key(typed::bytes::from_url(key), uri.query().unwrap_or_default())?;
     one(ask(&pd, move |scheduler, _| scheduler.get_region(&key)).await?)
@@ -94,7 +96,7 @@ fn one(found: Option<Arc<RegionInfo>>) -> Answer {
     }
 }
 
-/// The regions of which `is_wanted` says so, given how many replicas a region should have.
+/// Lists the regions that match `predicate`. Its last argument is the configured replica count.
 async fn regions_where(
     pd: &PdService,
     is_wanted: impl Fn(&Scheduler, &RegionInfo, usize) -> bool + Copy + Send,
@@ -106,7 +108,7 @@ async fn regions_where(
     Ok(list(&look(pd, KeyRange::all(), usize::MAX, is_wanted).await?).await)
 }
 
-/// Looks at the first `limit` regions with keys in `range`, and returns those of which `is_wanted` says so.
+/// Scans the first `limit` regions that overlap `range`, and returns those that match `predicate`.
 async fn look(
     pd: &PdService,
     mut range: KeyRange,
@@ -134,7 +136,7 @@ async fn look(
     Ok(found)
 }
 
-/// JSON that is written out already.
+/// A JSON response that is already serialized.
 type Written = ([(HeaderName, &'static str); 1], Vec<u8>);
 
 type Listed = Result<Written, Refused>;
@@ -146,7 +148,7 @@ async fn list(regions: &[Arc<RegionInfo>]) -> Written {
             if 0 < at + nth {
                 body.push(b',');
             }
-            write!(body, "{}", region_json(info)).expect("a vector takes everything");
+            write!(body, "{}", region_json(info)).expect("writing to a Vec should not fail");
         }
         tokio::task::yield_now().await;
     }
@@ -171,7 +173,7 @@ fn region_json(info: &RegionInfo) -> Value {
         "read_bytes": info.bytes_read,
         "written_keys": info.keys_written,
         "read_keys": info.keys_read,
-        // MiB, and never none of what is there.
+        // In MiB, rounded up so that a non-empty region never reports 0.
         "approximate_size": info.approximate_size.div_ceil(1 << 20),
         "approximate_keys": info.approximate_keys,
     })
@@ -192,13 +194,14 @@ fn hex(key: &[u8]) -> String {
     key.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// The value with that name in a URL's query; empty if there is none.
+/// Returns the value of the query parameter `name`, or an empty value if it is absent.
 fn value(query: &str, name: &str) -> Vec<u8> {
     let mut pairs = typed::bytes::from_query(query);
     pairs.find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value).unwrap_or_default()
 }
 
-/// A key of a URL: as it is, or in hex if the query says so.
+/// Decodes a key from a URL. The key is hex-decoded if the query has `format=hex`, and is otherwise
+/// used unchanged.
 fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, Refused> {
     match value(query, "format").as_slice() {
         b"hex" => from_hex(&String::from_utf8_lossy(&key)),
@@ -206,13 +209,13 @@ fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, Refused> {
     }
 }
 
-/// The bytes of a key in hex.
+/// Decodes a hex-encoded key.
 ///
 /// # Errors
-/// It is not.
+/// Returns 400 Bad Request if `text` is not valid hex.
 pub(super) fn from_hex(text: &str) -> Result<Bytes, Refused> {
     let key = typed::bytes::from_hex(text).map(Bytes::from);
-    key.ok_or_else(|| Refused::bad_request(format!("{text} is no key in hex")))
+    key.ok_or_else(|| Refused::bad_request(format!("invalid hex key: {text}")))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Up to where every commit is known: clients read the past below it at any replica. Stores say it every second or so.
+//! HTTP handlers for the minimum resolved timestamp, up to which all commits are known. Clients can
+//! do stale reads below it on any replica. Stores report it about once per second.
 
 use axum::{
     Json,
@@ -10,10 +11,12 @@ use serde_json::{Map, Value, json};
 use super::{Answer, Refused, ask};
 use crate::service::pd::PdService;
 
-/// PD's word for a store that is none, or leads nothing: no commit is to be waited for there.
+/// PD's value for a store that is unknown, a tombstone or has no leaders. Such a store has no
+/// commits to wait for.
 const NOTHING: u64 = u64::MAX;
 
-/// Of all stores; with `?scope=cluster` also of each, and with `?scope=1,2` of those alone.
+/// Returns the minimum resolved timestamp over all stores. `?scope=cluster` adds the value of each
+/// store, and `?scope=1,2` restricts the response to the listed stores.
 pub(super) async fn of_scope(
     State(pd): State<PdService>,
     Query(parameters): Query<Vec<(String, String)>>,
@@ -25,20 +28,21 @@ pub(super) async fn of_scope(
         ids => Some(ids.split(',').map(str::parse).collect::<Result<Vec<u64>, _>>()),
     };
     let named = named.transpose().map_err(|_| {
-        Refused::bad_request("scope is `cluster`, or ids of stores with commas between them")
+        Refused::bad_request("invalid scope: expected `cluster` or a comma-separated list of store IDs")
     })?;
     let (least, stores) = least(&pd, named).await?;
     let stores = if scope.is_empty() { Value::Null } else { stores.into() };
     Ok(answer(least, stores))
 }
 
-/// Of one store.
+/// Returns the resolved timestamp of one store.
 pub(super) async fn of_store(State(pd): State<PdService>, Path(id): Path<u64>) -> Answer {
     let (least, _) = least(&pd, Some(vec![id])).await?;
     Ok(answer(least, Value::Null))
 }
 
-/// The least timestamp of the named stores, or of all, and that of each.
+/// Returns the minimum resolved timestamp over the given stores, or over all stores if `None`,
+/// along with each store's value.
 async fn least(
     pd: &PdService,
     named: Option<Vec<u64>>,

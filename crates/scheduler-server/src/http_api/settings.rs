@@ -1,14 +1,15 @@
-//! The settings of placement: how much is done at once (`schedule`), and how many replicas there are and where
-//! (`replication`).
+//! HTTP handlers for the scheduling configuration. The `schedule` section holds the scheduling
+//! limits, and the `replication` section holds the replica count and placement constraints.
 //!
-//! What is changed here is recorded, and counts more than the configuration that the scheduler is started with.
+//! Changes made here are persisted, and override the configuration that the scheduler is started
+//! with.
 
 use axum::{
     Json,
     extract::{RawQuery, State},
 };
 use config::{Section, change_placement, placement_to_json};
-use scheduler::{Answer as Resting, ClusterConfig, LogPosition, Scheduler};
+use scheduler::{Answer as CoreResponse, ClusterConfig, LogPosition, Scheduler};
 use serde_json::{Map, Value, json};
 
 use super::{Answer, Refused, ask, done, object};
@@ -16,24 +17,24 @@ use crate::service::pd::PdService;
 
 const MAX_REPLICAS: &str = "max-replicas";
 
-/// What belongs to the section of replicas, also where no section is named.
+/// Settings in the `replication` section. They are recognised even without the section prefix.
 const REPLICATION: [&str; 3] = [MAX_REPLICAS, "location-labels", "isolation-level"];
 
-/// All settings, by section.
+/// Returns all settings, grouped by section.
 pub(super) async fn all(State(pd): State<PdService>) -> Answer {
     let Json(schedule) = schedule(State(pd.clone())).await?;
     let Json(replication) = replication(State(pd)).await?;
     Ok(Json(json!({ "schedule": schedule, "replication": replication })))
 }
 
-/// Changes settings of any section: `NAME` or `SECTION.NAME`.
+/// Updates settings in any section. Keys have the form `NAME` or `SECTION.NAME`.
 pub(super) async fn change_any(
     State(pd): State<PdService>,
     RawQuery(query): RawQuery,
     body: String,
 ) -> Answer {
     if query.is_some_and(|query| query.contains("ttlSecond=")) {
-        let why = "settings that end by themselves (ttlSecond) are not served: change it, and back";
+        let why = "temporary settings (ttlSecond) are not supported: change the setting and revert it later";
         return Err(Refused::bad_request(why));
     }
     let (mut schedule, mut replication) = (Map::new(), Map::new());
@@ -56,33 +57,33 @@ pub(super) async fn change_any(
     done("The config is updated.")
 }
 
-/// How much is done at once.
+/// Returns the `schedule` section.
 pub(super) async fn schedule(State(pd): State<PdService>) -> Answer {
     let shown = ask(&pd, |scheduler, _| {
         let value = placement_to_json(scheduler.schedule_config(), Section::Schedule);
-        Ok(Resting { value, after: LogPosition::default() })
+        Ok(CoreResponse { value, after: LogPosition::default() })
     });
     Ok(Json(json!(shown.await?)))
 }
 
-/// Changes how much is done at once.
+/// Updates the `schedule` section.
 pub(super) async fn change_schedule(State(pd): State<PdService>, body: String) -> Answer {
     put_schedule(&pd, object(&body)?).await?;
     done("The config is updated.")
 }
 
-/// How many replicas a region has, and where.
+/// Returns the `replication` section.
 pub(super) async fn replication(State(pd): State<PdService>) -> Answer {
     let shown = ask(&pd, |scheduler, _| {
-        let Resting { value, after } = scheduler.cluster_config()?;
+        let CoreResponse { value, after } = scheduler.cluster_config()?;
         let mut shown = placement_to_json(scheduler.schedule_config(), Section::Replication);
         shown.insert(MAX_REPLICAS, json!(value.max_peer_count));
-        Ok(Resting { value: shown, after })
+        Ok(CoreResponse { value: shown, after })
     });
     Ok(Json(json!(shown.await?)))
 }
 
-/// Changes how many replicas a region has, and where.
+/// Updates the `replication` section.
 pub(super) async fn change_replication(State(pd): State<PdService>, body: String) -> Answer {
     put_replication(&pd, object(&body)?).await?;
     done("The config is updated.")
@@ -94,23 +95,23 @@ async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), 
 }
 
 async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Result<(), Refused> {
-    // pd-ctl writes every value as a text.
+    // pd-ctl sends every value as a string.
     let number = values.remove(MAX_REPLICAS).map(|value| match value {
         Value::String(text) => text.parse().ok(),
         other => other.as_u64().and_then(|number| u32::try_from(number).ok()),
     });
     let max_peer_count = match number {
         Some(None) => {
-            let why = format!("{MAX_REPLICAS} takes a whole number");
+            let why = format!("invalid {MAX_REPLICAS}: expected a non-negative integer");
             return Err(Refused::bad_request(why));
         }
         number => number.flatten(),
     };
     let changed = ask(pd, move |scheduler, _| {
-        // All or none: nothing is recorded before everything was checked.
+        // Validate everything before persisting anything, so that the update is atomic.
         let mut trial = scheduler.schedule_config().clone();
         if let Err(why) = change_placement(&mut trial, Section::Replication, &values) {
-            return Ok(Resting { value: Err(why), after: LogPosition::default() });
+            return Ok(CoreResponse { value: Err(why), after: LogPosition::default() });
         }
         let configured = match max_peer_count {
             Some(max_peer_count) => {
@@ -118,25 +119,25 @@ async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Resu
             }
             None => LogPosition::default(),
         };
-        let Resting { value, after } = put(scheduler, Section::Replication, &values);
-        Ok(Resting { value, after: after.max(configured) })
+        let CoreResponse { value, after } = put(scheduler, Section::Replication, &values);
+        Ok(CoreResponse { value, after: after.max(configured) })
     });
     changed.await?.map_err(Refused::bad_request)
 }
 
-/// Changes and remembers settings of a section, all or none.
+/// Applies and persists the settings of one section. Changes nothing if any value is invalid.
 fn put(
     scheduler: &mut Scheduler,
     section: Section,
     values: &Map<String, Value>,
-) -> Resting<Result<(), String>> {
+) -> CoreResponse<Result<(), String>> {
     let mut schedule = scheduler.schedule_config().clone();
     match change_placement(&mut schedule, section, values) {
         Ok(texts) => {
             scheduler.set_schedule_config(schedule);
-            let Resting { value, after } = scheduler.put_settings(texts);
-            Resting { value: Ok(value), after }
+            let CoreResponse { value, after } = scheduler.put_settings(texts);
+            CoreResponse { value: Ok(value), after }
         }
-        Err(why) => Resting { value: Err(why), after: LogPosition::default() },
+        Err(why) => CoreResponse { value: Err(why), after: LogPosition::default() },
     }
 }

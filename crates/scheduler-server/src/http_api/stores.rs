@@ -1,4 +1,4 @@
-//! The stores: how they are, and their way out of the cluster.
+//! HTTP handlers that show store status and decommission stores.
 
 use std::time::Duration;
 
@@ -15,12 +15,13 @@ use crate::service::pd::PdService;
 
 type Parameters = Query<Vec<(String, String)>>;
 
-/// All stores but those that are gone for good; with `?state=N`, which may be there several times, those in that state.
+/// Lists all stores except tombstones. With one or more `?state=N` parameters, lists the stores in
+/// those states instead.
 pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Parameters) -> Answer {
     let wanted: Vec<u8> = parameters
         .iter()
         .filter(|(name, _)| name == "state")
-        .map(|(_, value)| value.parse().map_err(|_| Refused::bad_request("state is a number")))
+        .map(|(_, value)| value.parse().map_err(|_| Refused::bad_request("invalid state: expected a numeric store state")))
         .collect::<Result<_, _>>()?;
     let filter = if wanted.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
     let stores = ask(&pd, move |scheduler, now| {
@@ -36,7 +37,7 @@ pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Paramete
     Ok(Json(json!({ "count": stores.len(), "stores": stores })))
 }
 
-/// One store, also one that is gone for good.
+/// Returns one store, even if it is a tombstone.
 pub(super) async fn one(State(pd): State<PdService>, Path(id): Path<u64>) -> Answer {
     let store = ask(&pd, move |scheduler, now| {
         let store = scheduler.get_store(StoreId(id))?;
@@ -46,7 +47,8 @@ pub(super) async fn one(State(pd): State<PdService>, Path(id): Path<u64>) -> Ans
     Ok(Json(store.await?))
 }
 
-/// Sends a store away. With `?force`, as PD has it, also if what it holds has no room elsewhere yet.
+/// Decommissions a store. As in PD, `?force` skips the check that the other stores can take its
+/// replicas.
 pub(super) async fn remove(
     State(pd): State<PdService>,
     Path(id): Path<u64>,
@@ -71,7 +73,8 @@ async fn send_away(
     sent.await
 }
 
-/// `?state=Offline` sends a store away, `?state=Up` takes that back.
+/// Sets a store's state. `?state=Offline` starts decommissioning the store, and `?state=Up` cancels
+/// that.
 pub(super) async fn set_state(
     State(pd): State<PdService>,
     Path(id): Path<u64>,
@@ -88,7 +91,7 @@ pub(super) async fn set_state(
     done("The store's state is updated.")
 }
 
-/// Forgets the stores that are gone for good.
+/// Deletes the records of tombstone stores.
 pub(super) async fn forget_tombstones(State(pd): State<PdService>) -> Answer {
     ask(&pd, |scheduler, _| scheduler.forget_tombstones()).await?;
     done("Remove tombstone successfully.")
@@ -142,7 +145,8 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
     shown
 }
 
-/// PD's word for how a store is: of one in service also whether it was heard of.
+/// Returns PD's name for a store's state. A store in service is `Up`, `Disconnected` or `Down`,
+/// depending on the age of its last heartbeat.
 fn state_name(
     state: StoreState,
     silence: Option<Duration>,
@@ -156,7 +160,7 @@ fn state_name(
     }
 }
 
-/// A size as PD prints it.
+/// Formats a size in bytes as PD does.
 fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut value = bytes as f64;

@@ -1,6 +1,7 @@
-//! Stores that are lost for good with the majorities of regions: PD's paths for `recovery/quorum_loss.rs`.
+//! PD's unsafe recovery routes, for regions that lost quorum because stores failed permanently. The
+//! recovery itself is in `recovery/quorum_loss.rs`.
 //!
-//! PD makes no plan that could be looked at before; `tinykv recover regions` does.
+//! PD's API has no way to preview the recovery plan. Use `tinykv recover regions` for that.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,13 +23,14 @@ pub(super) fn router(majorities: QuorumRecovery) -> Router {
         .with_state(majorities)
 }
 
-/// Gives stores up: `{"stores": [4, 5]}`. It ends when everything is back that can be, whatever `timeout` says.
+/// Starts unsafe recovery for the failed stores in the body, such as `{"stores": [4, 5]}`. The
+/// `timeout` field is ignored. Recovery runs until every recoverable region is available again.
 async fn begin(State(majorities): State<QuorumRecovery>, body: String) -> Answer {
     majorities.begin(&stores(&object(&body)?)?).await?;
     done("Request has been accepted.")
 }
 
-/// What was done so far.
+/// Returns the recovery stages so far.
 async fn show(State(majorities): State<QuorumRecovery>) -> Json<Value> {
     let stages = majorities.progress().stages;
     if stages.is_empty() {
@@ -40,14 +42,14 @@ async fn show(State(majorities): State<QuorumRecovery>) -> Json<Value> {
 
 fn stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, Refused> {
     if request.get("auto-detect").and_then(Value::as_bool) == Some(true) {
-        return Err(Refused::bad_request("auto-detect is not served here: name the stores"));
+        return Err(Refused::bad_request("auto-detect is not supported: list the failed stores explicitly"));
     }
     let stores = request.get("stores").and_then(Value::as_array);
     let ids = stores.and_then(|ids| ids.iter().map(|id| id.as_u64().map(StoreId)).collect());
     ids.ok_or_else(|| Refused::bad_request("Store ids are invalid"))
 }
 
-/// A stage with PD's fields, of which those are left out that are empty.
+/// Converts a stage to PD's JSON format, omitting empty fields.
 fn stage_json(stage: &Stage) -> Value {
     let time = SystemTime::UNIX_EPOCH + Duration::from_millis(stage.time_ms);
     let time = humantime::format_rfc3339_millis(time).to_string();
@@ -73,7 +75,7 @@ mod tests {
     #[test]
     fn requests_and_answers_are_pds() {
         let read = |request: Value| {
-            stores(request.as_object().expect("is an object")).map_err(|refused| refused.1)
+            stores(request.as_object().expect("request should be a JSON object")).map_err(|refused| refused.1)
         };
         assert_eq!(
             read(json!({ "stores": [4, 5], "timeout": 300 })),
@@ -86,14 +88,14 @@ mod tests {
 
         let stage = Stage {
             time_ms: 1_766_316_000_123,
-            info: "Unsafe recovery brings regions back".to_owned(),
-            actions: vec![(StoreId(1), vec!["region 2 goes on alone".to_owned()])],
+            info: "Unsafe recovery is recovering regions".to_owned(),
+            actions: vec![(StoreId(1), vec!["force leader for region 2".to_owned()])],
             details: Vec::new(),
         };
         let expected = json!({
-            "info": "Unsafe recovery brings regions back",
+            "info": "Unsafe recovery is recovering regions",
             "time": "2025-12-21 11:20:00.123",
-            "actions": { "store 1": ["region 2 goes on alone"] },
+            "actions": { "store 1": ["force leader for region 2"] },
         });
         assert_eq!(stage_json(&stage), expected);
     }

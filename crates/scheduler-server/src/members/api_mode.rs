@@ -1,7 +1,9 @@
-//! Lets the first store of an empty cluster choose the API mode, as with TiKV, if no scheduler was given one.
+//! Lets the first store of an empty cluster choose the API mode, as in TiKV, unless a scheduler
+//! member is configured with one.
 //!
-//! A scheduler without `storage.api` begins with v1 as a placeholder. A new store asks for its own mode before it creates its data
-//! directory, so a store that loses a race is rejected with nothing on disk.
+//! A scheduler without `storage.api` starts with v1 as a placeholder. A new store requests its own
+//! mode before it creates its data directory, so a store that loses the race is rejected with
+//! nothing on disk.
 
 use std::{
     collections::BTreeSet,
@@ -17,15 +19,16 @@ use types::ApiMode;
 use super::Own;
 
 impl Own {
-    /// Whether the members let a store choose the API mode. A member that was given a mode does not, nor does an older binary.
-    /// Every running member has a stream to the leader, so the leader knows this from their hellos.
+    /// Returns true if all members let a store choose the API mode. Members with a configured mode
+    /// and members running an older binary do not. Every running member has a stream to the leader,
+    /// so the leader learns this from their hellos.
     fn may_choose_api_mode(&self) -> bool {
         let mut requiring = self.requiring_api_mode().clone();
         let _ = self.scheduler.look(|core| requiring.retain(|id| !core.has_left(*id)));
         self.api_source == ApiModeSource::Cluster && requiring.is_empty()
     }
 
-    /// Notes whether the sender of `hello` accepts the first store's API mode.
+    /// Records whether the sender of `hello` lets the first store choose the API mode.
     pub(super) fn hear_api_source(&self, hello: &MemberHello) {
         if hello.adopts_api_mode {
             self.requiring_api_mode().remove(&hello.from)
@@ -38,10 +41,11 @@ impl Own {
         self.requiring_api_mode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes `wanted` the cluster's API mode if the mode is still open. Returns the cluster's mode.
+    /// Sets the cluster's API mode to `requested` if no mode has been chosen yet. Returns the mode
+    /// in effect.
     ///
     /// # Errors
-    /// This member does not lead, or has stopped.
+    /// Fails if this member is not the leader or has stopped.
     pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode, Error> {
         let may_choose = self.may_choose_api_mode();
         let chosen = self.scheduler.run(move |scheduler, _| {
@@ -55,7 +59,8 @@ impl Own {
     }
 }
 
-/// Applies the cluster's API mode to the roles' key prefixes, now and when the first store chooses one.
+/// Applies the cluster's API mode to the key prefixes of authorization roles, both immediately and
+/// whenever the mode changes.
 pub(crate) fn follow(own: &Own, process: &Process) -> impl Future<Output = ()> + use<> {
     let (mut modes, source) = (own.scheduler.api_modes(), own.api_source);
     let rights = process.access.rights.clone();
@@ -67,11 +72,11 @@ pub(crate) fn follow(own: &Own, process: &Process) -> impl Future<Output = ()> +
             let api = *modes.borrow_and_update();
             apply(api);
             if source == ApiModeSource::Cluster {
-                tracing::info!(%api, "the cluster has a new API mode");
+                tracing::info!(%api, "cluster API mode changed");
             } else {
                 tracing::warn!(
                     %api,
-                    "the first store chose the API mode while this scheduler was away: change or remove its storage.api"
+                    "the first store chose the API mode while this scheduler was offline; change or remove this scheduler's storage.api"
                 );
             }
         }

@@ -1,7 +1,9 @@
-//! Copies of a scheduler's folder, which start beside the original.
+//! Prevents a copy of a scheduler's data directory from starting while the original is running.
 //!
-//! Two processes with the same data would hand out the same ids and timestamps, and vote twice. So a folder says where its
-//! member was started last, and who starts it elsewhere asks there first.
+//! Two processes with the same data would allocate the same IDs and timestamps, and would vote
+//! twice. The directory therefore records the address where the member last started. A process that
+//! starts at a different address first checks that the member is not still running at the recorded
+//! one.
 
 use std::{path::Path, sync::Arc};
 
@@ -14,13 +16,14 @@ use types::Code;
 
 use super::join::introduce;
 
-/// `HOST:PORT` and nothing else.
+/// Name of the file that holds the member's last address, as a bare `HOST:PORT`.
 const ADDRESS_FILE: &str = "ADDRESS";
 
-/// Notes in its folder `dir` that `scheduler` is at `address` now.
+/// Records in the data directory `dir` that `scheduler` now runs at `address`.
 ///
 /// # Errors
-/// It runs where it was last; or the machine refuses an operation.
+/// Fails if the same member is still running at the previously recorded address, or on an I/O
+/// error.
 pub(crate) async fn take_place(
     scheduler: &SchedulerHandle,
     fs: Arc<dyn Fs>,
@@ -47,11 +50,11 @@ pub(crate) async fn take_place(
         && (there.cluster_id, there.member_id) == own
     {
         let message = format!(
-            "scheduler {} runs at {last}: what was started here is a copy of its data",
+            "scheduler member {} is already running at {last}: this data directory is a copy of its data",
             own.1
         );
         let remedy =
-            "to move it here, stop that one first; for one more, start without data, with --join";
+            "to move the member here, stop the running one first; to add a member, start with an empty data directory and --join";
         return Err(StartError::new(Code::OutdatedData, message).with_remedy(remedy));
     }
     let address = address.to_owned();

@@ -1,7 +1,8 @@
-//! Requests that another member answers: HTTP is the leader's, and clients that can't reach the leader name it in their
-//! calls.
+//! Forwards requests to the leader.
 //!
-//! Headers are PD's.
+//! Followers forward most HTTP requests. They forward a gRPC call only if it names the leader in a
+//! header, which clients do when they cannot reach the leader directly. The headers are the same as
+//! PD's.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -15,22 +16,22 @@ use types::typed::address;
 
 use crate::service::pd::{ALLOW_FOLLOWER, Member, PdService};
 
-/// Names the member that a gRPC call is for.
+/// Header with the URL of the member that a gRPC call should be forwarded to.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
 
-/// Names the member that has passed an HTTP request on.
+/// Header with the name of the member that forwarded an HTTP request.
 const REDIRECTOR: &str = "pd-redirector";
 
-/// HTTP paths below `/pd/api/v1` that are about the member itself, or that each member can answer.
+/// HTTP paths under `/pd/api/v1` that any member serves locally.
 const OWN_PATHS: [&str; 6] = ["version", "status", "ping", "health", "members", "leader"];
 
-/// How long an HTTP request waits for a leader.
+/// How long an HTTP request waits for a leader to be elected.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 type Answer = Response<Body>;
 type Answering = BoxFuture<'static, Result<Answer, Infallible>>;
 
-/// Passes requests on. Clones are the same.
+/// Forwards requests to the leader. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct Forward {
     pd: PdService,
@@ -41,20 +42,21 @@ impl Forward {
         Forward { pd }
     }
 
-    /// The answer to a gRPC call that names another member.
+    /// Forwards a gRPC call that names another member, and returns the future response. The call is
+    /// rejected if that member is not the leader.
     ///
     /// # Errors
-    /// Gives the call back that is to be answered here.
+    /// Returns the request unchanged if this member should handle it.
     #[expect(
         clippy::result_large_err,
-        reason = "a request is passed on once, and a box would cost more"
+        reason = "the request is moved only once, so boxing it would cost more"
     )]
     pub(crate) fn call(
         &self,
         mut request: Request<Incoming>,
     ) -> Result<Answering, Request<Incoming>> {
         let Some(host) = request.headers().get(FORWARDED_HOST) else { return Err(request) };
-        // The URL has the scheme by which the client comes (`service/urls.rs`).
+        // The URL has whichever scheme the client connected with (see `service/urls.rs`).
         let host = host.to_str().ok().and_then(|url| address::host_port_with_tls(url).ok());
         let is = |member: &Member| host == Some(member.client_address.as_str());
         if is(self.pd.member()) {
@@ -62,7 +64,7 @@ impl Forward {
         }
         let leader = self.pd.members().ok().and_then(|(_, leader)| leader).filter(is);
         let Some(leader) = leader else {
-            let status = Status::invalid_argument("the member that the call names is not leader");
+            let status = Status::invalid_argument("cannot forward the call: the target member is not leader");
             return Ok(std::future::ready(Ok(status.into_http())).boxed());
         };
         request.headers_mut().remove(FORWARDED_HOST);
@@ -74,13 +76,13 @@ impl Forward {
         Ok(answer.boxed())
     }
 
-    /// The answer to an HTTP request that only a leader can give.
+    /// Forwards an HTTP request that only the leader can serve, and returns the future response.
     ///
     /// # Errors
-    /// Gives the request back that is to be answered here.
+    /// Returns the request unchanged if this member should handle it.
     #[expect(
         clippy::result_large_err,
-        reason = "a request is passed on once, and a box would cost more"
+        reason = "the request is moved only once, so boxing it would cost more"
     )]
     pub(crate) fn http(
         &self,
@@ -102,7 +104,7 @@ impl Forward {
         let name = HeaderValue::try_from(&self.pd.member().name);
         let name = name.unwrap_or(HeaderValue::from_static("tinykv"));
         request.headers_mut().insert(REDIRECTOR, name);
-        // They belong to the connection on which the request came.
+        // These headers apply only to the incoming connection.
         for name in [header::HOST, header::CONNECTION] {
             request.headers_mut().remove(name);
         }
@@ -119,7 +121,7 @@ impl Forward {
 
     async fn pass_on(&self, leader: &Member, request: Request<Incoming>) -> Result<Answer, String> {
         let answer = pass_on(self.pd.channel(&leader.client_address)?, request).await;
-        answer.map_err(|why| format!("not leader, and it is not reached: {why}"))
+        answer.map_err(|why| format!("not leader, and forwarding to the leader failed: {why}"))
     }
 }
 

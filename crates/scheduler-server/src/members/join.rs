@@ -1,9 +1,12 @@
-//! How a process without data becomes a member of a scheduler.
+//! Bootstraps a scheduler group, or joins one, when a process starts without data.
 //!
-//! One of several first members begins the cluster, alone, and takes the others in as it would later ones: so there is
-//! one way to join, and one cluster id before anybody is told of one. It is the one whose address comes first in their
-//! order, and it begins when most of them have said that they know of no cluster. Somebody who has lost its disk so
-//! finds the cluster that the others have, and is no longer who it was.
+//! One of the initial members bootstraps the cluster alone, and adds the other initial members like
+//! any later member. As a result there is only one join path, and the cluster ID is fixed before
+//! anyone sees it.
+//!
+//! The initial member whose address sorts first does the bootstrap, once a majority of the initial
+//! members report that they know of no cluster. A member that has lost its disk therefore finds the
+//! existing cluster, and joins it under a new member ID.
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
@@ -22,17 +25,18 @@ use types::{ApiMode, ClusterId, Code};
 
 use super::{DIAL_TIMEOUT, locate::with_resolved};
 
-/// The time between two looks at others that are not there yet.
+/// Delay between attempts to find or join the cluster.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// How often a member is asked that knows somebody else at this address. Until it has missed him, it can't know that he has
-/// lost his disk, and is here.
+/// How many times to retry a join that is rejected because a member is already registered at this
+/// address. The leader cannot tell that the old member lost its disk and restarted here until it
+/// has noticed that the old member is unresponsive.
 const ASKED_WHILE_KNOWN: usize = 25;
 
-/// How long a question may take.
+/// Timeout for one RPC.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Says that there is no cluster here yet.
+/// The `Members` service of a process that has not joined a cluster yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Newcomer {
     first_members: Vec<String>,
@@ -53,26 +57,29 @@ impl Members for Newcomer {
         Ok(Response::new(IntroduceResponse { first_members, ..IntroduceResponse::default() }))
     }
 
-    /// A leader that has lost its disk is asked itself to take itself in, until the others have another leader.
+    /// A former leader that has lost its disk receives its own join request until the other members
+    /// elect a new leader.
     async fn take_in(&self, _: Request<TakeInRequest>) -> Result<Response<TakeInResponse>, Status> {
-        Err(Status::unavailable("this scheduler is no member yet"))
+        Err(Status::unavailable("this scheduler has not joined a cluster yet"))
     }
 }
 
-/// Whether the folder `dir` is to become that of a member of a scheduler which has others.
+/// Returns true if the configuration names other scheduler members and `dir` holds no scheduler
+/// data yet.
 ///
 /// # Errors
-/// It can't be read.
+/// Fails if `dir` cannot be read.
 pub(crate) fn must_begin(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool, StartError> {
     let others = !config.scheduler.join.is_empty() || 1 < first_members(config).len();
     Ok(others && !scheduler::exists(fs, dir)?)
 }
 
-/// Makes `dir` that of a member of the cluster that it is to join, as soon as somebody takes it in. Returns without
-/// having done anything if this process, whose scheduler is at `address`, is to begin a new cluster.
+/// Joins the cluster, retrying until the leader adds this member, and then initialises `dir` for
+/// the new member. Returns without doing anything if this process, whose scheduler is at `address`,
+/// should bootstrap a new cluster instead.
 ///
 /// # Errors
-/// The cluster refuses it; the settings contradict those of others.
+/// Fails if the cluster rejects the join, or if the settings conflict with those of other members.
 pub(crate) async fn begin(
     config: &Arc<Config>,
     fs: Arc<dyn Fs>,
@@ -92,7 +99,7 @@ pub(crate) async fn begin(
         join(config, &known, address, api_source, security).await?;
     let dir = dir.to_owned();
     blocking(move || scheduler::create_joining(fs, &dir, cluster_id, api_mode, member_id)).await?;
-    tracing::info!(member = member_id, %cluster_id, "this scheduler was taken in");
+    tracing::info!(member = member_id, %cluster_id, "joined the scheduler group");
     Ok(())
 }
 
@@ -100,11 +107,11 @@ fn first_members(config: &Config) -> BTreeSet<String> {
     config.scheduler.initial_cluster.iter().cloned().collect()
 }
 
-/// What the first members know.
+/// The result of probing the initial members.
 enum Found {
-    /// These have a cluster.
+    /// The members at these addresses already belong to a cluster.
     Cluster(Vec<String>),
-    /// None of them does, and this process is the one to begin.
+    /// No cluster was found, and this process should bootstrap one.
     Nothing,
 }
 
@@ -117,7 +124,7 @@ async fn find_cluster(
     if !first.contains(own) {
         let all = Vec::from_iter(first.iter().map(String::as_str)).join(",");
         return Err(invalid(format!(
-            "scheduler.initial-cluster is {all}, and this scheduler is at {own}"
+            "this scheduler's address {own} is not in scheduler.initial-cluster ({all})"
         )));
     }
     loop {
@@ -131,7 +138,7 @@ async fn find_cluster(
                 Some(answer) if answer.first_members.iter().ne(first) => {
                     let theirs = answer.first_members.join(",");
                     return Err(invalid(format!(
-                        "scheduler.initial-cluster is {theirs} at {other}, and not the same here"
+                        "scheduler.initial-cluster mismatch: the scheduler at {other} is configured with {theirs}"
                     )));
                 }
                 Some(_) => newcomers += 1,
@@ -148,7 +155,8 @@ async fn find_cluster(
     }
 }
 
-/// Asks who is there; nobody is no answer.
+/// Asks the process at `address` for its cluster and member IDs. Returns `None` if it does not
+/// respond.
 pub(crate) async fn introduce(address: &str, security: &Security) -> Option<IntroduceResponse> {
     let asked = async {
         let way = client::dial::Way::to(address, DIAL_TIMEOUT, security).ok()?;
@@ -159,7 +167,8 @@ pub(crate) async fn introduce(address: &str, security: &Security) -> Option<Intr
     tokio::time::timeout(TIMEOUT, asked).await.ok()?
 }
 
-/// Asks the members that are known to take this process in, until one does.
+/// Asks the known members to add this process, retrying until the join succeeds or fails
+/// permanently.
 async fn join(
     config: &Config,
     known: &[String],
@@ -167,7 +176,8 @@ async fn join(
     api_source: ApiModeSource,
     security: &Security,
 ) -> Result<(ClusterId, u64, ApiMode), StartError> {
-    // Only a name that somebody has chosen must be the member's own.
+    // Send the name only if it was set explicitly. Unlike the default name, an explicit name must
+    // be unique.
     let name = if config.node.name == Config::default().node.name {
         String::new()
     } else {
@@ -175,7 +185,7 @@ async fn join(
     };
     let (mut said, mut known_for, mut api_mode) = (None, 0, config.storage.api);
     loop {
-        // Anew each time: a name may lead elsewhere by now.
+        // Resolve on every attempt, because DNS records may have changed.
         let known = with_resolved(known).await;
         let members =
             Scheduler::with_security(known, TIMEOUT, security.clone()).map_err(refused)?;
@@ -190,7 +200,7 @@ async fn join(
             Err(error) if is_passing(error.code()) => {
                 let why = error.to_string();
                 if said.as_ref() != Some(&why) {
-                    tracing::info!(why, "this scheduler waits to be taken in");
+                    tracing::info!(why, "waiting to join the scheduler group");
                     said = Some(why);
                 }
             }
@@ -199,10 +209,11 @@ async fn join(
             }
             Err(error) if error.code() == Code::ApiVersionMismatch => {
                 if api_source != ApiModeSource::Cluster {
-                    let remedy = "remove storage.api from this scheduler's settings: it then adopts the cluster's mode";
+                    let remedy = "remove storage.api from this scheduler's settings so that it adopts the cluster's API mode";
                     return Err(refused(error).with_remedy(remedy));
                 }
-                // If this fails, the next attempt is rejected too and asks again.
+                // If this call fails, the next join attempt is rejected too and fetches the mode
+                // again.
                 if let Ok(state) = members.get_cluster_state().await {
                     api_mode = convert::api_mode(state.api_mode).ok_or_else(|| refused(error))?;
                 }
@@ -220,7 +231,8 @@ fn refused(error: client::Error) -> StartError {
     }
 }
 
-/// Whether it is worth to ask again: the group is being prepared, or has no leader for the moment.
+/// Returns true if the join should be retried, because the group is still starting or temporarily
+/// has no leader.
 fn is_passing(code: Code) -> bool {
     matches!(code, Code::SchedulerUnreachable | Code::SchedulerFollows | Code::ServerIsBusy)
 }

@@ -1,11 +1,13 @@
 //! Finds members whose addresses have changed.
 //!
-//! The member list is replicated state, so a group cannot update it without a quorum. After a majority has moved, every
-//! recorded address is wrong. A member that cannot reach another one therefore asks all addresses that it knows who is there:
-//! those in its settings, the recorded ones, and those that other members report.
+//! The member list is replicated state, so a group cannot update it without a quorum. If a majority
+//! of the members move, their recorded addresses cannot be corrected. A member that cannot reach
+//! another one therefore probes every address it knows: the configured ones, the recorded ones, and
+//! those that other members report.
 //!
-//! An address is only a route. Raft identifies members by id, and the receiver of each stream checks the cluster id and the
-//! member id again (`receive.rs`). A wrong address can delay messages, but it cannot deliver them to the wrong member.
+//! An address is only a route. Raft identifies members by ID, and the receiver of each stream
+//! checks the cluster ID and the member ID again (see `receive.rs`). A wrong address can delay
+//! messages, but it cannot deliver them to the wrong member.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,20 +18,21 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{DIAL_TIMEOUT, Own, join::introduce};
 
-/// The time between two searches while the group has no leader.
+/// Interval between searches while the group has no leader.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The time between two searches while the group has a leader. The unreachable member is usually just down.
+/// Interval between searches while the group has a leader. It is longer because the unreachable
+/// member is usually just down.
 const PAUSE_WITH_LEADER: Duration = Duration::from_secs(5);
 
-/// How long the group may have no leader before the log names the unreachable members.
+/// How long the group may be leaderless before a warning lists the unreachable members.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The scheduler addresses in the settings.
+/// Returns the scheduler addresses from the configuration.
 pub(crate) fn seeds(config: &Config) -> Vec<String> {
     let scheduler = &config.scheduler;
     let mut seeds = [&scheduler.initial_cluster[..], &scheduler.join].concat();
-    // The default endpoint says nothing about this cluster.
+    // Ignore the default endpoint, which may not belong to this cluster.
     if scheduler.endpoints != Config::default().scheduler.endpoints {
         seeds.extend_from_slice(&scheduler.endpoints);
     }
@@ -70,8 +73,8 @@ async fn watch(own: &Own, seeds: &[String]) {
     }
 }
 
-/// Asks every known address who is there. Updates the routes to the `missing` members that respond, and removes them from the
-/// set.
+/// Probes every known address. Updates the routes to the `missing` members that respond, and
+/// removes those members from the set.
 async fn search(own: &Own, seeds: &[String], missing: &mut BTreeSet<u64>) {
     let ask = async |address: String| {
         let response = introduce(&address, &own.security).await;
@@ -99,8 +102,8 @@ async fn search(own: &Own, seeds: &[String], missing: &mut BTreeSet<u64>) {
     }
 }
 
-/// `addresses`, followed by the IP addresses of each host name that has several. Such a name may stand for all schedulers, and a
-/// connection to the name reaches only one of them.
+/// Returns `addresses`, followed by the IP addresses of each host name that resolves to several.
+/// Such a name may cover all scheduler members, but a connection to it reaches only one of them.
 pub(super) async fn with_resolved(addresses: &[String]) -> Vec<String> {
     let lookups = addresses.iter().map(async |address| {
         let found = timeout(DIAL_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;

@@ -1,14 +1,17 @@
-//! The members of a scheduler: what carries their messages, and how a process becomes one of them.
+//! Raft transport between scheduler members, and the procedure for joining a group.
 //!
 //! ```text
-//!  scheduler ── Carrier ──► send: a stream to each member ── gRPC ──► receive ──► scheduler
-//!      ▲    (never waits)                                                (the other process)
-//!      └── begin: a process without data founds a cluster, or is taken in by the leader of one
+//!  scheduler ── Carrier ──► send: one stream per member ── gRPC ──► receive ──► scheduler
+//!      ▲    (never blocks)                                           (remote process)
+//!      └── join: a process without data bootstraps a cluster, or asks a leader to add it
 //! ```
 //!
-//! Lossy throughout: what does not fit or can't go is dropped, and Raft sends again what matters. A state, which may be
-//! large, has a connection for itself. Streams begin with the names of the cluster and of both members; nothing comes
-//! through that was meant for somebody else, and whoever was removed is told so.
+//! The transport is lossy. Messages are dropped if a queue is full or the member is unreachable,
+//! and Raft retransmits as needed. Snapshots can be large, so each uses its own connection.
+//!
+//! Every stream starts with a hello that carries the cluster ID and both member IDs. The receiver
+//! rejects streams addressed to another cluster or member, and tells a removed member that it was
+//! removed.
 
 pub(crate) mod api_mode;
 pub(crate) mod copies;
@@ -35,44 +38,47 @@ pub(crate) use forward::Forward;
 pub(crate) use receive::MembersService;
 pub(crate) use send::carry;
 
-/// The version of the messages.
+/// Version of the protocol between members.
 const VERSION: u32 = 1;
 
-/// Bytes of one message that are taken: an entry has what has collected while a disk was slow.
+/// Maximum size of an incoming message. A single log entry can be large because it holds all the
+/// changes that accumulated while the disk was slow.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of a state in one message.
+/// Size of one snapshot chunk, in bytes.
 const STATE_PART_BYTES: usize = 512 << 10;
 
-/// How long it may take to reach a member. A leader that can't reach one in that time goes on without it.
+/// Timeout for connecting to a member. The leader treats the member as unreachable when it expires.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the scheduler wants sent, on its way to [`carry`].
+/// Outgoing Raft messages, queued for [`run_sender`].
 pub(crate) type Queue = mpsc::Receiver<Vec<raft::Message>>;
 
-/// A way out for messages, and where they come out. What does not fit is lost.
+/// Creates the scheduler's send callback and the queue that it feeds. Messages are dropped when the
+/// queue is full.
 pub(crate) fn carrier() -> (Carrier, Queue) {
     const WAITING_MAX: usize = 1024;
     let (sender, queue) = mpsc::channel(WAITING_MAX);
     let carrier = move |messages| {
-        // After the end of the process nobody takes them.
+        // Sending fails if the queue is full or the process is shutting down.
         let _ = sender.try_send(messages);
     };
     (Arc::new(carrier), queue)
 }
 
-/// This member, as it speaks to others. Clones share it.
+/// The local member's identity and its routes to the other members. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct Own {
     scheduler: SchedulerHandle,
     address: String,
     security: Security,
-    /// Where members have said that they are. One that has just joined knows no other way to the leader.
+    /// Addresses that members have advertised directly. A member that has just joined has no other
+    /// route to the leader.
     heard: Arc<Mutex<BTreeMap<u64, String>>>,
-    /// Members that could not be reached since the last search (`locate.rs`).
+    /// Members that have been unreachable since the last address search (see `locate.rs`).
     unreachable: Arc<Mutex<BTreeSet<u64>>>,
     api_source: ApiModeSource,
-    /// Members that do not accept the first store's API mode (`api_mode.rs`).
+    /// Members that do not let the first store choose the API mode (see `api_mode.rs`).
     requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -100,7 +106,8 @@ impl Own {
         }
     }
 
-    /// Where a member is: as it has said itself, or as the group knows it.
+    /// Returns a member's address. The address it advertised takes precedence over the one in the
+    /// replicated member list.
     fn address_of(&self, member: u64) -> Option<String> {
         let known = |core: &scheduler::group::Replicated| {
             core.state().members().get(&member).map(|member| member.address.clone())
@@ -109,7 +116,8 @@ impl Own {
         heard.or_else(|| self.scheduler.look(known).ok().flatten())
     }
 
-    /// The other members. One that was removed before it had the group's state knows whom it has heard.
+    /// Returns the IDs of the other members. Includes members known only from their hellos, because
+    /// a member that was removed before it received a snapshot has no member list.
     fn others(&self) -> Vec<u64> {
         let mut others: BTreeSet<u64> = self.heard().keys().copied().collect();
         let known =
@@ -119,7 +127,8 @@ impl Own {
         others.into_iter().collect()
     }
 
-    /// Where members may be reached, those first that have said so themselves: what the group knows may be older.
+    /// Returns all known member addresses. Advertised addresses come first because the replicated
+    /// member list may be stale.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut all: Vec<String> = self.heard().values().cloned().collect();
         let known = self.scheduler.look(|core| {
@@ -128,17 +137,19 @@ impl Own {
         });
         all.extend(known.unwrap_or_default());
         all.push(self.address.clone());
-        // One that has no port of its own says so.
+        // Drop the placeholder address of an embedded scheduler that has no port.
         all.retain(|address| client::dial::host_port(address).is_ok());
         all
     }
 
-    /// A member is at this address now. The group may not know it yet, or not without that member.
+    /// Records a member's current address. The replicated member list may not have it yet, and the
+    /// group may need that member to form a quorum and update the list.
     pub(crate) fn hear(&self, member: u64, address: &str) {
         self.heard().insert(member, address.to_owned());
     }
 
-    /// A member was not where it had said. If the group does not know better, it may be there again soon.
+    /// Drops an advertised address that could not be reached. Keeps it if the member list has no
+    /// entry to fall back on, since the member may come back at the same address.
     fn forget(&self, member: u64, address: &str) {
         let is_known =
             |core: &scheduler::group::Replicated| core.state().members().contains_key(&member);
@@ -148,7 +159,7 @@ impl Own {
         }
     }
 
-    /// Notes that a member could not be reached, so that the next search looks for it.
+    /// Marks a member as unreachable, so that the next address search includes it.
     fn mark_unreachable(&self, member: u64) {
         self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).insert(member);
     }

@@ -1,4 +1,5 @@
-//! The service that other members dial, and those who want to become one or send one away.
+//! The `Members` gRPC service. It receives Raft messages and snapshots from other members, and
+//! handles requests to add or remove a member or to transfer leadership.
 
 use futures_util::StreamExt;
 use proto::internal::{
@@ -18,7 +19,7 @@ use types::{Bytes, Code};
 use super::{Own, VERSION};
 use crate::service::pd::status;
 
-/// Takes what others send. Clones are the same.
+/// Handles incoming `Members` RPCs. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct MembersService {
     own: Own,
@@ -30,18 +31,19 @@ impl MembersService {
         MembersService { own, phase }
     }
 
-    /// Whether a stream is between members of this cluster, and for this one.
+    /// Checks that a stream comes from a member of this cluster and is addressed to this member,
+    /// then records the sender's address.
     fn greet(&self, hello: Option<MemberHello>) -> Result<MemberHello, Status> {
         let hello =
-            hello.ok_or_else(|| Status::invalid_argument("a stream begins with a hello"))?;
+            hello.ok_or_else(|| Status::invalid_argument("stream does not start with a hello"))?;
         let scheduler = &self.own.scheduler;
         let refuse = |why: String| Err(Status::failed_precondition(why));
         if hello.version != VERSION {
-            return refuse(format!("version {} of the messages is not known here", hello.version));
+            return refuse(format!("unsupported member protocol version {}", hello.version));
         }
         self.check_cluster(hello.cluster_id)?;
         if hello.to != scheduler.member_id() {
-            return refuse(format!("this is member {}, not {}", scheduler.member_id(), hello.to));
+            return refuse(format!("mismatch member id: this is member {}, but the stream is addressed to member {}", scheduler.member_id(), hello.to));
         }
         if scheduler.look(|member| member.has_left(hello.from)).map_err(status)? {
             let gone = Error::MemberGone { id: hello.from };
@@ -73,7 +75,8 @@ impl MembersService {
                 Some(sender) => sender,
                 None => sender.insert(self.greet(hello)?),
             };
-            // Only a leader records addresses, and the stream may be older than this member's election.
+            // Only the leader records addresses, and this stream may have been opened before this
+            // member was elected.
             if leadership.has_changed().unwrap_or_default() && leadership.borrow_and_update().serves
             {
                 self.own.scheduler.hear_of_address(sender.from, &sender.address);
@@ -86,19 +89,20 @@ impl MembersService {
         Ok(())
     }
 
-    /// Collects a state, and delivers it when it is whole.
+    /// Reassembles a snapshot from its chunks, and delivers it to the scheduler once it is
+    /// complete.
     async fn take_state(&self, mut parts: BoxStream<StatePart>) -> Result<(), Status> {
-        let incomplete = || Status::data_loss("the state ends before its last part");
+        let incomplete = || Status::data_loss("snapshot stream ended before the last chunk");
         let first = parts.next().await.ok_or_else(incomplete)??;
         self.greet(first.hello)?;
-        let message = first.message.ok_or_else(|| Status::invalid_argument("no message"))?;
+        let message = first.message.ok_or_else(|| Status::invalid_argument("first snapshot chunk has no Raft message"))?;
         let (mut message, _) = raft_message::raft_from_wire(message).map_err(invalid)?;
         let (mut data, mut crc32c) = (Vec::new(), 0);
         loop {
             let part = parts.next().await.ok_or_else(incomplete)??;
             crc32c = crc32c::crc32c_append(crc32c, &part.data);
             if crc32c != part.crc32c {
-                return Err(Status::data_loss("a part of the state is damaged"));
+                return Err(Status::data_loss("snapshot chunk checksum mismatch"));
             }
             data.extend_from_slice(&part.data);
             if part.is_last {
@@ -106,7 +110,7 @@ impl MembersService {
             }
         }
         let MessageBody::Snapshot(snapshot) = &mut message.body else {
-            return Err(Status::invalid_argument("the message is no state"));
+            return Err(Status::invalid_argument("Raft message in the snapshot stream is not a snapshot"));
         };
         snapshot.data = Bytes::from(data);
         self.own.scheduler.receive(message);
@@ -166,19 +170,20 @@ impl Members for MembersService {
         self.check_cluster(cluster_id)?;
         let scheduler = &self.own.scheduler;
         let (wanted, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
-        // A new member that was given a mode decides like a first store.
+        // A joining member with a configured API mode can choose the cluster's mode, as the first
+        // store can.
         if let Some(wanted) = wanted.filter(|wanted| *wanted != mode) {
             mode = self.own.choose_api_mode(wanted).await.map_err(status)?;
         }
         if wanted != Some(mode) {
             return Err(Status::unknown(format!(
-                "the cluster has storage.api = \"{mode}\", and so must each of its schedulers [{}]",
+                "API mode mismatch: the cluster uses storage.api = \"{mode}\", and every scheduler must use the same mode [{}]",
                 Code::ApiVersionMismatch
             )));
         }
         let taken = scheduler.change(move |member, now| member.add_member(now, &name, &address));
         let member = taken.await.map_err(status)?;
-        tracing::info!(member = member.id, member.address, "the scheduler has a new member");
+        tracing::info!(member = member.id, member.address, "scheduler member added");
         Ok(Response::new(TakeInResponse { member_id: member.id }))
     }
 
@@ -191,7 +196,7 @@ impl Members for MembersService {
         let removed =
             self.own.scheduler.change(move |member, now| member.remove_member(now, member_id));
         removed.await.map_err(status)?;
-        tracing::info!(member = member_id, "a member has left the scheduler");
+        tracing::info!(member = member_id, "scheduler member removed");
         Ok(Response::new(MemberDone {}))
     }
 

@@ -1,4 +1,4 @@
-//! The way out: a stream to each member, opened when there is something to say.
+//! Sends Raft messages to other members, over one stream per member that is opened on demand.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,23 +18,24 @@ use types::{Code, KeyRange};
 
 use super::{DIAL_TIMEOUT, Own, Queue, STATE_PART_BYTES};
 
-/// Messages that wait for one member. More are lost: who takes so few is not there.
+/// Maximum number of messages queued for one member. Further messages are dropped, because a member
+/// this far behind is probably down.
 const WAITING_MAX: usize = 256;
 
-/// Messages in one batch.
+/// Maximum number of messages in one batch.
 const BATCH_MAX: usize = 64;
 
-/// How often a silent connection is probed, and how long a probe may take: after a cut a new one is there before the
-/// old one would have noticed.
+/// HTTP/2 keepalive interval and timeout. They are short so that, after a network partition, a new
+/// connection is opened sooner than the old one would recover.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A member that has said nothing for so long greets another.
+/// A member that has sent nothing for this long sends a hello to another member.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// How long a state may take.
+/// Timeout for sending a snapshot.
 const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Carries messages until the process drains.
+/// Sends queued messages until the process drains.
 pub(crate) async fn carry(mut queue: Queue, own: Own, process: Process) {
     let mut streams = Streams {
         own,
@@ -59,28 +60,28 @@ pub(crate) async fn carry(mut queue: Queue, own: Own, process: Process) {
     }
 }
 
-/// The way into a stream. HTTP/2 may hold on to the other end of `messages` when the stream is over, so that only the
-/// task says whether it is.
+/// The sending side of a stream. HTTP/2 may keep the receiver of `messages` alive after the stream
+/// has ended, so only `task` shows whether the stream is still open.
 struct Outlet {
     messages: mpsc::Sender<Message>,
     task: AbortHandle,
 }
 
-/// The streams of this member to others.
+/// This member's outgoing streams.
 struct Streams {
     own: Own,
     process: Process,
     outlets: BTreeMap<u64, Outlet>,
     tasks: JoinSet<()>,
-    /// Since it was last looked at.
+    /// Whether a message was sent since the last idle check.
     has_spoken: bool,
-    /// How many members were greeted.
+    /// Number of idle hellos sent, used to pick the next recipient round-robin.
     greeted: usize,
 }
 
 impl Streams {
-    /// Greets the next member if this one has said nothing lately. Whoever was removed without ever having had a vote is asked
-    /// nothing any more, and hears of it in this way.
+    /// Sends a hello to the next member if this member has been idle. A learner that was removed
+    /// receives no more messages, so the rejected hello is how it finds out about its removal.
     fn greet(&mut self) {
         let others = self.own.others();
         if std::mem::take(&mut self.has_spoken) || others.is_empty() {
@@ -106,7 +107,7 @@ impl Streams {
             self.tasks.spawn(async move {
                 let sent = tokio::time::timeout(STATE_TIMEOUT, send_state(&own, message)).await;
                 let sent =
-                    sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long")));
+                    sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
                 if let Err(status) = &sent {
                     note(&own, &process, to, status);
                 }
@@ -125,12 +126,12 @@ impl Streams {
             });
             self.outlets.insert(to, Outlet { messages, task });
         }
-        // What does not fit is lost, as on any network.
+        // Drop the message if the queue is full. Raft tolerates message loss.
         let _ = self.outlets[&to].messages.try_send(message);
     }
 }
 
-/// Sends messages as long as the member takes them; returns why it does not any more.
+/// Streams messages to a member until the stream ends, and returns the reason it ended.
 async fn speak(own: &Own, to: u64, waiting: mpsc::Receiver<Message>) -> Status {
     let mut hello = Some(own.hello(to));
     let batches = ReceiverStream::new(waiting).ready_chunks(BATCH_MAX).map(move |messages| {
@@ -140,7 +141,7 @@ async fn speak(own: &Own, to: u64, waiting: mpsc::Receiver<Message>) -> Status {
     });
     let spoken = async { dial(own, to).await?.messages(batches).await };
     match spoken.await {
-        Ok(_) => Status::unavailable("the member has stopped"),
+        Ok(_) => Status::unavailable("member closed the stream"),
         Err(status) => status,
     }
 }
@@ -149,7 +150,7 @@ async fn dial(own: &Own, to: u64) -> Result<MembersClient<Channel>, Status> {
     let unavailable = |why: String| Status::unavailable(why);
     let address = own.address_of(to);
     let address =
-        address.ok_or_else(|| unavailable(format!("nobody knows where member {to} is")))?;
+        address.ok_or_else(|| unavailable(format!("no known address for member {to}")))?;
     let way = dial::Way::to(&address, DIAL_TIMEOUT, &own.security);
     let way = way.map_err(|error| unavailable(error.to_string()))?.with(|endpoint| {
         endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL)
@@ -161,16 +162,17 @@ async fn dial(own: &Own, to: u64) -> Result<MembersClient<Channel>, Status> {
     Ok(MembersClient::new(channel))
 }
 
-/// Sends a state, in parts.
+/// Sends a snapshot in chunks.
 async fn send_state(own: &Own, message: Message) -> Result<(), Status> {
     let to = message.to;
     let mut client = dial(own, to).await?;
     client.state(parts(own, message)).await?;
-    tracing::info!(member = to, "a member has got the state of the scheduler");
+    tracing::info!(member = to, "sent scheduler snapshot to member");
     Ok(())
 }
 
-/// A state cut into parts, the first of which says what it is.
+/// Splits a snapshot into chunks. The first chunk carries only the hello and the Raft message,
+/// without the data.
 fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Send + 'static {
     let data = match &mut message.body {
         MessageBody::Snapshot(snapshot) => {
@@ -194,12 +196,13 @@ fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Sen
     stream::iter([first]).chain(rest)
 }
 
-/// Says why a member was not reached. If it refuses this one, which was removed, the process is stopped.
+/// Marks a member as unreachable and logs the reason. Stops the process if the error says that this
+/// member was removed.
 fn note(own: &Own, process: &Process, member: u64, status: &Status) {
     own.mark_unreachable(member);
     let refusal = client::scheduler::refusal(status);
     if refusal.code() == Code::MemberGone {
         process.stop(StopCause { code: Code::MemberGone, message: refusal.to_string() });
     }
-    tracing::debug!(member, problem = %status.message(), "no way to a member of the scheduler");
+    tracing::debug!(member, problem = %status.message(), "failed to reach scheduler member");
 }

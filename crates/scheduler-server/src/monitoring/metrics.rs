@@ -1,5 +1,8 @@
-//! What the scheduler knows of the cluster, as metrics: how many stores and regions are in which state. Names are PD's where it
-//! has them, so that its dashboards fill. Counted when somebody asks, region by region in parts: timestamps wait meanwhile.
+//! Cluster metrics: the number of stores and regions in each state.
+//!
+//! Metrics use PD's names where PD has an equivalent, so that PD's dashboards work. Values are
+//! computed on each scrape. Regions are scanned in batches because TSO requests are blocked during
+//! a scan.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -14,18 +17,18 @@ use types::{KeyRange, Peer, PeerRole, StoreId, limits::REGION_WEIGHT_MIN};
 
 use super::store_states::{Presence, presence};
 
-/// How many regions are looked at together.
+/// Number of regions scanned per batch.
 const PART: usize = 1024;
 
-/// The scheduler's metrics.
+/// Collects the scheduler's metrics.
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
     scheduler: SchedulerHandle,
-    /// Since then stores can have been heard of.
+    /// Monotonic start time, used in place of the last heartbeat for stores that have not sent one.
     began: Duration,
 }
 
-/// Regions by what is wrong with them.
+/// Region counts by health condition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Regions {
     all: u64,
@@ -35,19 +38,19 @@ struct Regions {
     down: u64,
     pending: u64,
     learning: u64,
-    /// They have a peer on a store that was sent away.
+    /// Regions with a peer on a store that is being decommissioned.
     leaving: u64,
     empty: u64,
-    /// Nobody leads them who is there.
+    /// Regions with no leader on a connected store.
     leaderless: u64,
-    /// Half of their voters or more are not there.
+    /// Regions in which at least half of the voters are down or disconnected.
     without_majority: u64,
 }
 
-/// What regions are judged by.
+/// The cluster state that regions are classified against.
 #[derive(Debug)]
 struct Stores {
-    /// How many should have each region.
+    /// The configured number of replicas per region.
     replicas: usize,
     present: BTreeSet<StoreId>,
     leaving: BTreeSet<StoreId>,
@@ -58,7 +61,8 @@ impl ClusterMetrics {
         ClusterMetrics { scheduler, began }
     }
 
-    /// Asks for what rests on nothing that is to become durable: the answer is there at once.
+    /// Runs `call` on the scheduler core without waiting for durability, so the result is available
+    /// immediately. Returns `None` if the call fails.
     fn ask<T>(&self, call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<T>) -> Option<T> {
         let asked = self.scheduler.submit(|scheduler, now| {
             call(scheduler, now).map(|value| Answer { value, after: LogPosition::default() })
@@ -68,7 +72,7 @@ impl ClusterMetrics {
 
     /// Encodes the metrics of this member.
     fn encode_member(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        // Every member exports this one, whether or not it leads.
+        // Every member exports this metric, not only the leader.
         let is_leader = f64::from(self.scheduler.check_leads().is_ok());
         gauges(
             encoder,
@@ -87,7 +91,7 @@ impl ClusterMetrics {
         Ok(())
     }
 
-    /// Encodes the metrics of each store.
+    /// Encodes the per-store metrics.
     fn encode_stores(
         &self,
         encoder: &mut DescriptorEncoder<'_>,
@@ -115,7 +119,7 @@ impl ClusterMetrics {
             ];
             values.map(value)
         });
-        gauges(encoder, "pd_scheduler_store_status", "What each store has", status)?;
+        gauges(encoder, "pd_scheduler_store_status", "Region count, leader count, data size and disk space of each store", status)?;
         let silence = stores.iter().map(|info| {
             let heard = info.last_heartbeat.map_or(self.began, |heard| heard.monotonic);
             (of_store(info), now.saturating_sub(heard).as_secs_f64())
@@ -148,7 +152,7 @@ impl Regions {
         gauges(
             encoder,
             "pd_regions_status",
-            "Regions in trouble, by what it is",
+            "Number of regions in each abnormal state",
             [
                 (kind("miss-peer-region-count"), self.missing as f64),
                 (kind("extra-peer-region-count"), self.extra as f64),
@@ -162,7 +166,7 @@ impl Regions {
         gauges(
             encoder,
             "tinykv_scheduler_regions_unavailable",
-            "Regions whose keys can't be read or written, by what is missing",
+            "Number of regions that cannot serve reads or writes, by cause",
             [
                 (vec![("missing", "leader".to_owned())], self.leaderless as f64),
                 (vec![("missing", "majority".to_owned())], self.without_majority as f64),
@@ -200,7 +204,7 @@ impl Regions {
     }
 }
 
-/// The label `type` with the value `name`.
+/// Returns a label set with `type` set to `name`.
 fn kind(name: &str) -> Vec<(&'static str, String)> {
     vec![("type", name.to_owned())]
 }
@@ -213,7 +217,8 @@ impl Collector for ClusterMetrics {
             let replicas = scheduler.cluster_config()?.value.max_peer_count;
             Ok((stores, replicas, scheduler.schedule_config().clone(), now.monotonic))
         });
-        // No store has joined yet, or the scheduler has stopped, which others tell.
+        // The cluster is not bootstrapped yet, or this member is not serving. Failures are reported
+        // elsewhere.
         let Some((stores, replicas, config, now)) = asked else { return Ok(()) };
         let seen: Vec<(&StoreInfo, Presence)> =
             stores.iter().map(|info| (info, presence(info, &config, self.began, now))).collect();
@@ -239,7 +244,7 @@ impl Collector for ClusterMetrics {
         gauges(
             &mut encoder,
             "pd_cluster_status",
-            "Stores by state, regions, and bytes of all disks",
+            "Number of stores in each state, number of regions and leaders, and total disk space in bytes",
             [
                 (kind("store_up_count"), up(Presence::There)),
                 (kind("store_disconnected_count"), up(Presence::Silent)),

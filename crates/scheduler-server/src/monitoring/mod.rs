@@ -1,4 +1,4 @@
-//! Reports the state of the cluster in metrics and in the log.
+//! Reports cluster state through metrics and logs.
 
 pub(crate) mod metrics;
 pub(crate) mod store_states;

@@ -1,6 +1,7 @@
-//! What becomes of stores, in the scheduler's log: who joins, falls silent, comes back, leaves.
+//! Logs store state changes, such as joining, disconnecting, reconnecting and decommissioning.
 //!
-//! Once a second all stores are compared with the second before. Judging ([`Watch::look`]) and logging are apart.
+//! Once per second, the state of each store is compared with the previous poll. Change detection
+//! ([`StoreWatcher::poll`]) is separate from logging.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,19 +12,19 @@ use scheduler::{
 use tokio::time::MissedTickBehavior;
 use types::StoreId;
 
-/// How often stores are looked at.
+/// Interval between polls.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a store is heard of.
+/// A store's liveness, based on its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
     There,
     Silent,
-    /// For so long that its replicas are made anew elsewhere.
+    /// Disconnected for long enough that its replicas are recreated on other stores.
     Down,
 }
 
-/// What has become of a store.
+/// A change in a store's state or liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum News {
     Joined,
@@ -35,16 +36,17 @@ enum News {
     Gone,
 }
 
-/// What was seen last.
+/// The store states seen by the previous poll.
 #[derive(Debug, Default)]
 struct Watch {
-    /// Before the first look nothing is news. Nor is a store silent that has not been heard of since then.
+    /// Time of the first poll, which reports no events. It also stands in for the last heartbeat of
+    /// stores that have not sent one.
     began: Option<Duration>,
     stores: BTreeMap<StoreId, (StoreState, Presence)>,
 }
 
 impl Watch {
-    /// What is new, by store.
+    /// Returns the changes since the previous poll.
     fn look(
         &mut self,
         stores: &[StoreInfo],
@@ -70,7 +72,7 @@ impl Watch {
                 (_, StoreState::Offline) => Some((id, News::SentAway)),
                 (_, StoreState::Tombstone) => Some((id, News::Gone)),
             });
-            // The silence of those that are gone is as it should be.
+            // Tombstone stores are expected to stop sending heartbeats.
             if old_presence != presence && state != StoreState::Tombstone {
                 news.push((
                     id,
@@ -86,7 +88,8 @@ impl Watch {
     }
 }
 
-/// Whether a store is heard of, by a scheduler that listens since `began`.
+/// Returns a store's liveness. If the store has sent no heartbeat, the time is measured from
+/// `started_at`, when the scheduler started.
 pub(crate) fn presence(
     info: &StoreInfo,
     config: &ScheduleConfig,
@@ -104,10 +107,11 @@ pub(crate) fn presence(
     }
 }
 
-/// Watches the stores until the process drains.
+/// Logs store state changes until the process drains.
 pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
     let mut watch = Watch::default();
-    // The first look is at once: stores that start together with the scheduler are news.
+    // The first poll runs immediately, so stores that start along with the scheduler are logged as
+    // joining.
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -124,7 +128,7 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
             let config = scheduler.schedule_config().clone();
             Ok(Answer { value: (stores, config, now.monotonic), after: LogPosition::default() })
         });
-        // Of a scheduler that has stopped others speak.
+        // This member is not serving. Failures are reported elsewhere.
         let Ok((stores, config, now)) = seen.await else { continue };
         for (id, news) in watch.look(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {
@@ -137,18 +141,18 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
 fn log(info: &StoreInfo, news: News) {
     let (store, address, regions) = (info.store.id.0, &info.store.address, info.regions.regions);
     match news {
-        News::Joined => tracing::info!(store, address, "a store has joined"),
-        News::Silent => tracing::warn!(store, address, regions, "a store is silent"),
+        News::Joined => tracing::info!(store, address, "store joined the cluster"),
+        News::Silent => tracing::warn!(store, address, regions, "store disconnected"),
         News::Down => tracing::warn!(
             store,
             address,
             regions,
-            "a store counts as down: its replicas are made anew elsewhere"
+            "store is down; recreating its replicas on other stores"
         ),
-        News::Back => tracing::info!(store, address, "a store is back"),
-        News::SentAway => tracing::info!(store, address, regions, "a store is sent away"),
-        News::CalledBack => tracing::info!(store, address, "a store is not sent away any more"),
-        News::Gone => tracing::info!(store, address, "a store has left for good"),
+        News::Back => tracing::info!(store, address, "store reconnected"),
+        News::SentAway => tracing::info!(store, address, regions, "store decommissioning started"),
+        News::CalledBack => tracing::info!(store, address, "store decommissioning cancelled"),
+        News::Gone => tracing::info!(store, address, "store removed from the cluster"),
     }
 }
 
@@ -172,7 +176,7 @@ mod tests {
             let news = watch.look(stores, &config, Duration::from_secs(now));
             news.into_iter().map(|(id, news)| (id.0, news)).collect::<Vec<_>>()
         };
-        // A scheduler that was started finds its stores, of which it has not heard yet.
+        // A restarted scheduler knows its stores but has not received a heartbeat from them yet.
         assert_eq!(look(100, &[store(1, Up, None)]), []);
         assert_eq!(look(101, &[store(1, Up, None), store(2, Up, None)]), [(2, News::Joined)]);
         assert_eq!(look(119, &[store(1, Up, None), store(2, Up, Some(110))]), []);

@@ -1,4 +1,4 @@
-//! What a running store has.
+//! Fetches the replica inventory from a running store.
 
 use std::time::Duration;
 
@@ -11,13 +11,16 @@ use tls::Security;
 use tonic::Status;
 use types::{ClusterId, Code};
 
-/// How long a machine may take to answer at all: one that is lost may not even refuse.
+/// Connect timeout. It is short because a failed machine may drop connection attempts instead of
+/// rejecting them.
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// Asks the store at `address` what it has. It must be of `cluster`, if one is named.
+/// Fetches the inventory of the store at `address`. If `cluster` is given, the store must belong to
+/// that cluster.
 ///
 /// # Errors
-/// It does not answer in time, is no store, or is of another cluster.
+/// Fails if the store does not respond within `timeout`, if the process at `address` is not a
+/// store, or if the store belongs to another cluster.
 pub async fn ask_store(
     address: &str,
     cluster: Option<ClusterId>,
@@ -44,7 +47,7 @@ async fn ask(
     let head = parts.message().await.map_err(failed)?.and_then(|part| part.head);
     let found = head.and_then(|head| Some((inventory::from_head(&head)?, head.store?)));
     let Some((mut inventory, store)) = found else {
-        let message = format!("{address}: a store of a version that is not known here");
+        let message = format!("{address}: store runs an unsupported version");
         return Err(StartError::new(Code::Unsupported, message));
     };
     while let Some(part) = parts.message().await.map_err(failed)? {
@@ -53,12 +56,12 @@ async fn ask(
     Ok(Survivor { store: store_from_proto(store), inventory })
 }
 
-/// Why a store did not do what it was asked.
+/// Converts the status of a failed store RPC into a `StartError`.
 pub(super) fn failed(address: &str, status: &Status) -> StartError {
     match refusal(status).code() {
         Code::Unsupported => {
-            let message = format!("{address}: a store of a version that knows no recovery");
-            StartError::new(Code::Unsupported, message).with_remedy("start it with this version")
+            let message = format!("{address}: store runs a version that does not support recovery");
+            StartError::new(Code::Unsupported, message).with_remedy("restart the store with this version of tinykv")
         }
         Code::SchedulerUnreachable => {
             StartError::new(Code::StoreUnreachable, format!("{address}: {}", dial::reason(status)))

@@ -1,8 +1,10 @@
-//! What brings a cluster back when more was lost than it survives by itself. For operators, through `tinykv recover`.
+//! Disaster recovery for failures that the cluster cannot tolerate on its own. Operators run it
+//! with `tinykv recover`.
 //!
-//! Nothing here decides: what is left is collected from stores ([`ask_store`]) or their disks (`store_server::read_store`), functions of
-//! the crate `scheduler` make a plan of it, and what somebody has agreed to is carried out ([`write_scheduler`], and for
-//! regions the scheduler: [`RegionsRecovery`]).
+//! This module only does I/O. It collects the surviving state from running stores
+//! ([`fetch_inventory`]) or from their disks (`store_server::read_store`), and the `scheduler`
+//! crate computes a plan from that state. Once the operator confirms the plan, [`write_scheduler`]
+//! rebuilds a lost scheduler, or [`RegionsRecovery`] asks the scheduler to recover regions.
 
 mod inventory;
 pub(crate) mod plan_wire;

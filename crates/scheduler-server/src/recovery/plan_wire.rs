@@ -1,4 +1,4 @@
-//! Plans and progress of recoveries on the wire.
+//! Protobuf conversions for recovery plans and progress.
 
 use proto::internal;
 use rpc::convert;

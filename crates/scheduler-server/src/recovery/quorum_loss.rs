@@ -1,8 +1,10 @@
-//! Brings regions back whose majority is gone for good, after somebody has agreed to the plan.
+//! Unsafe recovery of regions that have permanently lost quorum. It runs after an operator has
+//! confirmed the plan.
 //!
-//! What was agreed to is that stores are given up, and the scheduler records just that. All else follows from it: as long as a
-//! region has most of its voters on stores that are gone, a plan is made of what the others have, its steps are carried out,
-//! and it is looked again. So it goes on after a restart of the scheduler, and a step that was cut short is made again.
+//! The scheduler persists only the set of stores that the operator declared failed. Everything else
+//! is derived from that set. While any region lacks a quorum because of failed stores, the leader
+//! builds a plan from the inventories of the surviving stores, executes it, and checks again.
+//! Recovery therefore resumes after a scheduler restart, and an interrupted step is retried.
 
 use std::{
     collections::VecDeque,
@@ -27,63 +29,64 @@ use types::{Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionI
 
 use super::{ask_store, store_commands};
 
-/// How long a store may take to say what it has.
+/// Timeout for an RPC to a store.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How soon it is looked again: after steps, and while nothing can be done but wait.
+/// Delay before the next round: the first value applies after making progress, and the second while
+/// waiting.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
-/// Stores that are asked what they have at once.
+/// Maximum number of concurrent inventory requests.
 const ASKED_AT_ONCE: usize = 16;
 
-/// Regions of which stores are told at once.
+/// Maximum number of concurrent force-leader commands.
 const TOLD_AT_ONCE: usize = 64;
 
-/// Stages that are remembered.
+/// Maximum number of stages kept in the history.
 const STAGES_MAX: usize = 1000;
 
-/// What a store says to what it was told.
+/// A store's response to a recovery command.
 type Told = Result<(), StartError>;
 
-/// What was done, for people.
+/// A human-readable record of one recovery stage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stage {
-    /// Milliseconds since 1970.
+    /// Unix time of the stage, in milliseconds.
     pub time_ms: u64,
-    /// In a sentence.
+    /// A one-line summary.
     pub info: String,
-    /// Stores, and what each was told.
+    /// The commands that each store accepted.
     pub actions: Vec<(StoreId, Vec<String>)>,
-    /// What else is to be known.
+    /// Additional information, such as failed commands and stores that recovery is waiting for.
     pub details: Vec<String>,
 }
 
-/// How far a recovery is.
+/// The progress of a recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Whether nothing is being done.
+    /// True if no recovery is running.
     pub is_over: bool,
-    /// What was done since the scheduler was started.
+    /// The stages recorded since the scheduler started, oldest first.
     pub stages: Vec<Stage>,
 }
 
-/// What is to be done with what is left.
+/// A recovery plan, along with the stores whose reachability was unexpected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outlook {
-    /// The regions that have lost their majority.
+    /// The plan for the regions that have lost quorum.
     pub plan: RegionsPlan,
-    /// Stores in service that did not answer, and why.
+    /// Stores in service that did not respond, each with its error.
     pub silent: Vec<(StoreId, String)>,
-    /// Stores that are called gone, and answer.
+    /// Stores that were declared failed but still respond.
     pub alive: Vec<StoreId>,
 }
 
-/// Brings regions back. Clones share it.
+/// Runs unsafe recovery. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumRecovery {
     scheduler: SchedulerHandle,
     clock: Arc<dyn Clock>,
-    /// How stores are dialled.
+    /// TLS settings for connecting to stores.
     security: Security,
     inside: Arc<Inside>,
 }
@@ -91,9 +94,10 @@ pub(crate) struct QuorumRecovery {
 #[derive(Debug, Default)]
 struct Inside {
     stages: Mutex<VecDeque<Stage>>,
-    /// There is something to do.
+    /// Wakes the recovery task when a recovery is requested.
     begun: Notify,
-    /// How often somebody wanted something brought back, and how many of these times are over.
+    /// Number of recovery requests so far. `done` counts the completed ones, so recovery is idle
+    /// when the two are equal.
     asked: AtomicU64,
     done: AtomicU64,
 }
@@ -104,20 +108,24 @@ impl QuorumRecovery {
         QuorumRecovery { scheduler, clock, security, inside: Arc::default() }
     }
 
-    /// What would be done if the stores of `without` were given up. Changes nothing.
+    /// Returns the plan that would be executed if the stores in `failed_stores` were declared
+    /// failed. Changes nothing.
     ///
     /// # Errors
-    /// Those of [`scheduler::Scheduler::check_give_up`]; the scheduler has stopped.
+    /// Returns the errors of [`scheduler::Scheduler::check_give_up`], and fails if the scheduler
+    /// has stopped.
     pub(crate) async fn plan(&self, without: &[StoreId]) -> Result<Outlook, Error> {
         let lost = without.to_vec();
         self.scheduler.run(move |scheduler, _| scheduler.check_give_up(&lost)).await?;
         self.look(without).await
     }
 
-    /// Gives stores up for good, and has the regions brought back that have lost their majority with them.
+    /// Permanently declares the stores failed, and starts recovering the regions that lost quorum
+    /// as a result.
     ///
     /// # Errors
-    /// As [`plan`](QuorumRecovery::plan); nothing has changed then.
+    /// Returns `StoreAlive` if one of the stores still responds, and otherwise fails like
+    /// [`plan`](QuorumRecovery::plan). Nothing is changed in either case.
     pub(crate) async fn begin(&self, without: &[StoreId]) -> Result<(), Error> {
         let look = self.plan(without).await?;
         if let Some(&id) = look.alive.first() {
@@ -127,21 +135,21 @@ impl QuorumRecovery {
         self.scheduler.run(move |scheduler, _| scheduler.give_up_stores(&lost)).await?;
         let names: Vec<String> = without.iter().map(ToString::to_string).collect();
         self.tell(Stage {
-            info: format!("Unsafe recovery begins: failed stores {}", names.join(", ")),
+            info: format!("Unsafe recovery started: failed stores {}", names.join(", ")),
             ..Stage::default()
         });
         self.wake();
         Ok(())
     }
 
-    /// How far it is.
+    /// Returns the recovery progress.
     pub(crate) fn progress(&self) -> Progress {
         let Inside { asked, done, .. } = &*self.inside;
         let is_over = done.load(Ordering::Acquire) == asked.load(Ordering::Acquire);
         Progress { is_over, stages: self.lock().iter().cloned().collect() }
     }
 
-    /// Brings back what is lost, whenever there is something, until the process drains.
+    /// Runs recoveries as they are requested, until the process drains.
     pub(crate) async fn run(self, process: Process) {
         tokio::select! {
             () = self.serve() => {}
@@ -149,7 +157,7 @@ impl QuorumRecovery {
         }
     }
 
-    /// The leader does it, whoever that is at the moment.
+    /// Runs recoveries whenever this member is the leader.
     async fn serve(&self) {
         let mut leadership = self.scheduler.leadership();
         while leadership.wait_for(|leadership| leadership.serves).await.is_ok() {
@@ -160,15 +168,16 @@ impl QuorumRecovery {
         }
     }
 
-    /// Brings back what is lost as long as this scheduler leads; says whether it has stopped for good.
+    /// Runs recoveries until this member loses leadership. Returns true if the scheduler has
+    /// stopped.
     async fn lead(&self) -> bool {
-        // Another scheduler, or this one before a restart, may have been in the middle of it.
+        // Resume a recovery that was interrupted by a leader change or a restart.
         let is_lost = self.scheduler.run(|scheduler, _| {
             let value = scheduler.has_lost_regions();
             Ok(Answer { value, after: LogPosition::default() })
         });
         if matches!(is_lost.await, Ok(true)) {
-            self.tell(Stage { info: "Unsafe recovery goes on".to_owned(), ..Stage::default() });
+            self.tell(Stage { info: "Unsafe recovery resumed".to_owned(), ..Stage::default() });
             self.wake();
         }
         loop {
@@ -177,7 +186,7 @@ impl QuorumRecovery {
             match self.bring_back().await {
                 Ok(()) => {}
                 Err(Error::NotLeader { .. }) => return false,
-                // Whoever watches the scheduler says why it has stopped.
+                // The scheduler has stopped. `stop_on_failure` reports the cause.
                 Err(_) => return true,
             }
             self.tell(Stage { info: "Unsafe recovery finished".to_owned(), ..Stage::default() });
@@ -190,10 +199,11 @@ impl QuorumRecovery {
         self.inside.begun.notify_one();
     }
 
-    /// Looks and acts until nothing is left to be done.
+    /// Repeatedly builds and executes a plan until all regions are recovered.
     async fn bring_back(&self) -> Result<(), Error> {
         let (short, long) = PAUSE;
-        // Keys without a region may be on their way from store to store: only what is seen twice counts.
+        // A key range can briefly appear to have no region while it moves between stores. Create an
+        // empty region only for a gap seen in two consecutive rounds.
         let mut seen = Vec::new();
         loop {
             let Outlook { plan, silent, .. } = self.look(&[]).await?;
@@ -207,7 +217,7 @@ impl QuorumRecovery {
             let mut told = stream::iter(orders).buffered(TOLD_AT_ONCE);
             for alone in &plan.alone {
                 let Some(told) = told.next().await else { break };
-                let action = format!("region {} goes on alone", alone.region.id);
+                let action = format!("force leader for region {}", alone.region.id);
                 note(&mut stage, alone.store, told?, action);
             }
             drop(told);
@@ -220,9 +230,9 @@ impl QuorumRecovery {
             has_acted |= plan.empty != seen;
             seen = plan.empty;
             stage.info = if stage.actions.is_empty() {
-                "Unsafe recovery waits".to_owned()
+                "Unsafe recovery is waiting".to_owned()
             } else {
-                "Unsafe recovery brings regions back".to_owned()
+                "Unsafe recovery is recovering regions".to_owned()
             };
             let is_news = self
                 .lock()
@@ -235,7 +245,8 @@ impl QuorumRecovery {
         }
     }
 
-    /// Asks all stores what they have, and makes a plan. Those of `without` count as gone.
+    /// Fetches the inventories of all stores and builds a plan. Treats the stores in
+    /// `failed_stores` as failed.
     async fn look(&self, without: &[StoreId]) -> Result<Outlook, Error> {
         let lost = without.to_vec();
         let (gone, stores, known) = self
@@ -253,11 +264,11 @@ impl QuorumRecovery {
         let asked = stores.into_iter().map(|info| async move {
             let (id, address) = (info.store.id, info.store.address);
             let answer = ask_store(&address, Some(cluster), TIMEOUT, &self.security).await;
-            // Somebody else may live at its address by now.
+            // Another store may have taken over the address.
             let answer = answer.and_then(|survivor| match survivor.inventory.store_id {
                 found if found == id => Ok(survivor),
                 found => {
-                    let message = format!("{address}: this is store {found}");
+                    let message = format!("{address}: expected store {id}, found store {found}");
                     Err(StartError::new(Code::StoreNotMatch, message))
                 }
             });
@@ -280,7 +291,8 @@ impl QuorumRecovery {
         Ok(look)
     }
 
-    /// Owns what it needs: many of these are under way at once.
+    /// Sends a force-leader command. Takes its arguments by value so that many of these futures can
+    /// run concurrently.
     fn go_on_alone(self, alone: Alone) -> BoxFuture<'static, Result<Told, Error>> {
         async move {
             let Alone { store, epoch, region, .. } = alone;
@@ -301,11 +313,12 @@ impl QuorumRecovery {
         };
         let told =
             self.order(*store, region.epoch, &region, store_commands::Order::BeginEmpty).await?;
-        note(stage, *store, told, format!("region {} begins without data", region.id));
+        note(stage, *store, told, format!("create empty region {}", region.id));
         Ok(())
     }
 
-    /// Tells a store what to do with a region. That it can't now is no error: it is told again.
+    /// Sends a recovery command to a store. A failure on the store's side is returned in the inner
+    /// result, and the next round retries the command.
     async fn order(
         &self,
         store: StoreId,
@@ -336,12 +349,12 @@ impl QuorumRecovery {
     }
 }
 
-/// Notes what a store was told, and what it said to that.
+/// Adds a command and its result to `stage`.
 fn note(stage: &mut Stage, store: StoreId, told: Told, action: String) {
     let line = match told {
         Ok(()) => action,
         Err(error) => {
-            stage.details.push(format!("{action}: not yet: {error}"));
+            stage.details.push(format!("{action}: failed, will retry: {error}"));
             return;
         }
     };
@@ -351,12 +364,12 @@ fn note(stage: &mut Stage, store: StoreId, told: Told, action: String) {
     }
 }
 
-/// Whom the recovery waits for.
+/// Describes the stores and regions that recovery is waiting for.
 fn waits(plan: &RegionsPlan, silent: &[(StoreId, String)]) -> Vec<String> {
-    let silent = silent.iter().map(|(store, why)| format!("store {store} does not answer: {why}"));
+    let silent = silent.iter().map(|(store, why)| format!("store {store} is unreachable: {why}"));
     let regions = plan.waiting.iter().map(|waiting| {
         let stores: Vec<String> = waiting.stores.iter().map(ToString::to_string).collect();
-        format!("region {} waits for store {}", waiting.region, stores.join(", "))
+        format!("region {} is waiting for store {}", waiting.region, stores.join(", "))
     });
     silent.chain(regions).collect()
 }

@@ -1,4 +1,4 @@
-//! The recovery of regions, asked of the scheduler from elsewhere.
+//! A client for the scheduler's region recovery service.
 
 use std::time::Duration;
 
@@ -12,18 +12,19 @@ use super::{
     quorum_loss::{Outlook, Progress},
 };
 
-/// A plan waits for stores that may not be there any more.
+/// Minimum RPC timeout. Building a plan can be slow because the scheduler waits for stores that may
+/// be down.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
-/// The way to a scheduler that brings regions back.
+/// A client that asks the scheduler to recover regions that have lost quorum.
 #[derive(Debug)]
 pub struct RegionsRecovery(Scheduler);
 
 impl RegionsRecovery {
-    /// The scheduler behind `endpoints`. Dials nobody yet.
+    /// Creates a client for the scheduler at `endpoints`. Connects lazily.
     ///
     /// # Errors
-    /// An address that is none.
+    /// Fails if an endpoint is not a valid address.
     pub fn new(
         endpoints: &[String],
         timeout: Duration,
@@ -33,26 +34,28 @@ impl RegionsRecovery {
         Ok(RegionsRecovery(Scheduler::with_security(endpoints, timeout, security)?))
     }
 
-    /// What would be done if these stores were given up. Changes nothing.
+    /// Returns the plan that would be executed if the given stores were declared failed. Changes
+    /// nothing.
     ///
     /// # Errors
-    /// The scheduler does not answer, or refuses: a store is unknown, or alive.
+    /// Fails if the scheduler is unreachable, or if it rejects the request because a store is
+    /// unknown or still alive.
     pub async fn plan(&self, without: &[StoreId]) -> client::Result<Outlook> {
         Ok(plan_wire::outlook(self.0.plan_recovery(lost(without)).await?))
     }
 
-    /// Gives stores up for good, and has regions brought back.
+    /// Permanently declares the given stores failed, and starts recovering regions.
     ///
     /// # Errors
-    /// As [`plan`](RegionsRecovery::plan).
+    /// Fails in the same cases as [`plan`](RegionsRecovery::plan).
     pub async fn begin(&self, without: &[StoreId]) -> client::Result<()> {
         self.0.begin_recovery(lost(without)).await.map(drop)
     }
 
-    /// How far that is.
+    /// Returns the recovery progress.
     ///
     /// # Errors
-    /// The scheduler does not answer.
+    /// Fails if the scheduler is unreachable.
     pub async fn progress(&self) -> client::Result<Progress> {
         Ok(plan_wire::progress(self.0.show_recovery(ShowRecovery {}).await?))
     }

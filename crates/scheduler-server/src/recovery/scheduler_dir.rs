@@ -1,4 +1,4 @@
-//! The folder of a scheduler that is made anew.
+//! Detects a lost or corrupt scheduler directory, and writes a rebuilt one.
 
 use std::{path::Path, sync::Arc};
 
@@ -12,11 +12,12 @@ use types::{ClusterId, Code, StoreId};
 
 use super::store_dirs;
 
-/// Puts a scheduler that knows what `rebuilt` says into the data directory `data`, as a whole or not at all. Its regions are to
-/// have `replicas` replicas. Blocks.
+/// Atomically writes the `rebuilt` scheduler state into the data directory `data`, with a replica
+/// count of `replicas`. Blocks the calling thread.
 ///
 /// # Errors
-/// There is a scheduler already, which is not touched; the disk failed.
+/// Fails on an I/O error, or if the directory already holds a scheduler. An existing scheduler is
+/// left untouched.
 pub fn write_scheduler(data: &Path, rebuilt: Rebuilt, replicas: usize) -> Result<(), StartError> {
     let (fs, clock): (Arc<dyn Fs>, _) = (Arc::new(RealFs::new()), RealClock::new());
     let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
@@ -25,8 +26,8 @@ pub fn write_scheduler(data: &Path, rebuilt: Rebuilt, replicas: usize) -> Result
     Ok(scheduler::create(fs, &data.join("scheduler"), &scheduler)?)
 }
 
-/// A store in the data directory `data` whose scheduler was there, too, and is gone: beginning a new cluster beside it would
-/// only hide that.
+/// Returns a store in the data directory `data` if the scheduler directory next to it is missing.
+/// Bootstrapping a new cluster in that case would hide the loss of the scheduler.
 pub(crate) fn find_orphan(
     fs: &dyn Fs,
     data: &Path,
@@ -38,7 +39,8 @@ pub(crate) fn find_orphan(
     Ok(stores.first().map(|(_, store, cluster)| (*store, *cluster)))
 }
 
-/// Why the scheduler in the data directory `data` did not open. Damage has a remedy here that stores do not have.
+/// Converts an error from opening the scheduler in the data directory `data`. Adds a
+/// scheduler-specific remedy if the data is corrupt.
 pub(crate) fn damaged(data: &Path, error: scheduler::Error) -> StartError {
     let start = StartError::from(error);
     if start.code() != Code::Corrupt {
@@ -46,12 +48,11 @@ pub(crate) fn damaged(data: &Path, error: scheduler::Error) -> StartError {
     }
     let data = data.display();
     start.with_remedy(format!(
-        "move {data}/scheduler away; then restart this member if the other schedulers have a quorum, or else rebuild it from \
-         the stores: tinykv recover scheduler --data {data}"
+        "move {data}/scheduler aside; then restart this member if the other schedulers have a quorum, or otherwise rebuild it from the stores: tinykv recover scheduler --data {data}"
     ))
 }
 
-/// What a process says that would begin a new cluster beside such a store.
+/// Returns the startup error for a store found by [`find_orphan`].
 pub(crate) fn orphaned(data: &Path, (store, cluster): (StoreId, ClusterId)) -> StartError {
     let data = data.display();
     let message = format!(

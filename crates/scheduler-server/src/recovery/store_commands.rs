@@ -1,4 +1,4 @@
-//! What a store is told to do with a region that has lost its majority.
+//! Sends recovery commands to stores for regions that have lost quorum.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use types::{ClusterId, Code, Region, RegionEpoch};
 
 use super::inventory::failed;
 
-/// What is wanted.
+/// A recovery command for one region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
     GoOnAlone,
     BeginEmpty,
 }
 
-/// Tells the store at `address`, which has begun it when this returns. `epoch` is that of the region before, `region` how it is
-/// to be.
+/// Sends a command to the store at `address`, and returns once the store has started executing it.
+/// `epoch` is the region's current epoch, and `region` is its target state.
 ///
 /// # Errors
-/// It does not answer, or can't do it now.
+/// Fails if the store does not respond or cannot execute the command at the moment.
 pub(super) async fn tell(
     address: &str,
     cluster: ClusterId,

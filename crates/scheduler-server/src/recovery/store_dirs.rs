@@ -7,17 +7,17 @@ use engine::data_dir::{self, Owner};
 use runtime::{Fs, real::RealFs};
 use types::StoreId;
 
-/// The folders of stores in the data directory `data`, and whose they are.
+/// Returns the path and store ID of each store directory in the data directory `data`.
 ///
 /// # Errors
-/// A folder can't be read.
+/// Fails if a directory cannot be read.
 pub fn stores_in(data: &Path) -> Result<Vec<(PathBuf, StoreId)>, StartError> {
     let fs = RealFs::new();
     let found = stores(&fs, data)?;
     Ok(found.into_iter().map(|(path, id, _)| (path, id)).collect())
 }
 
-/// The same, and their clusters.
+/// Like [`stores_in`], but also returns each store's cluster ID.
 pub(super) fn stores(
     fs: &dyn Fs,
     data: &Path,

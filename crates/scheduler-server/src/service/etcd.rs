@@ -1,9 +1,10 @@
-//! The sliver of etcd's API that clients of PD's port really use: `KV/Range` and `KV/Put` of one key, and
-//! `Cluster/MemberList`.
+//! The subset of etcd's API that clients use on PD's port: `KV/Range` and `KV/Put` for a single
+//! key, and `Cluster/MemberList`.
 //!
-//! client-go and TinySQL read from a key of TiDB's every ten seconds since when transactions may read, and stop reading for
-//! good when that fails for long. Older GC workers write it. The key is the scheduler's txn safe point; every other key is
-//! absent.
+//! Every ten seconds, client-go and TinySQL read a TiDB key that holds the oldest timestamp at
+//! which transactions may read. They stop serving reads if that lookup keeps failing. Older GC
+//! workers write the key. Here the key maps to the scheduler's txn safe point, and no other key
+//! exists.
 
 use proto::{
     etcdserverpb::{
@@ -21,10 +22,10 @@ use super::{
     urls,
 };
 
-/// Where TiDB keeps the txn safe point, as a decimal number.
+/// The key under which TiDB stores the txn safe point, as a decimal number.
 const SAFE_POINT_KEY: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 
-/// The service of a scheduler.
+/// Implements etcd's `KV` and `Cluster` services.
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdService {
     pd: PdService,
@@ -56,7 +57,7 @@ impl Kv for EtcdService {
         }
         let covers = match &request.range_end[..] {
             [] => &request.key[..] == SAFE_POINT_KEY,
-            // etcd's spelling of "no end".
+            // In etcd, a range end of `\0` means unbounded.
             [0] => &request.key[..] <= SAFE_POINT_KEY,
             end => &request.key[..] <= SAFE_POINT_KEY && SAFE_POINT_KEY < end,
         };
@@ -67,7 +68,8 @@ impl Kv for EtcdService {
             let safe_point = match state {
                 Ok(state) => state.txn_safe_point.0,
                 Err(Error::NotBootstrapped) => 0,
-                // As far as this member knows: a smaller one only makes its reader careful.
+                // A follower returns its local value. The value may be stale, and so lower than the
+                // leader's, which is harmless here.
                 Err(Error::NotLeader { .. }) => {
                     let known = scheduler.look(|member| member.state().gc_safe_point());
                     known.map_err(status)?.map_or(0, |known| known.value.0)
@@ -98,11 +100,11 @@ impl Kv for EtcdService {
         let request = request.into_inner();
         if &request.key[..] != SAFE_POINT_KEY {
             let key = types::key::display(&request.key);
-            return Err(Status::unimplemented(format!("key {key} can't be written here")));
+            return Err(Status::unimplemented(format!("cannot write key {key}: only TiDB's GC safe point key is supported")));
         }
         let text = std::str::from_utf8(&request.value).unwrap_or_default();
         let Ok(safe_point) = text.parse() else {
-            return Err(Status::invalid_argument("a safe point is a decimal number"));
+            return Err(Status::invalid_argument("invalid safe point: expected a decimal number"));
         };
         let wish = pdpb::UpdateServiceGcSafePointRequest {
             header: self.pd.request_header(),

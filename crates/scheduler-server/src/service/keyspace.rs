@@ -1,4 +1,5 @@
-//! `keyspacepb.Keyspace`: names of keyspaces in API V2. They are made over HTTP (`http_api/keyspaces.rs`).
+//! The `keyspacepb.Keyspace` service, which looks up API V2 keyspaces. Keyspaces are created over
+//! HTTP (see `http_api/keyspaces.rs`).
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use super::pd::{self, PdService};
 
 type Found = Arc<scheduler::Keyspace>;
 
-/// The service of a scheduler.
+/// Implements `keyspacepb.Keyspace`.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyspaceService {
     pd: PdService,
@@ -27,7 +28,8 @@ impl KeyspaceService {
         KeyspaceService { pd }
     }
 
-    /// Asks the scheduler. What it says no to is in the answer's header, where clients look for its type.
+    /// Runs `call` on the scheduler core. Keyspace errors go in the response header, where clients
+    /// check the error type.
     async fn ask<T: Default + Send + 'static>(
         &self,
         header: Option<pdpb::RequestHeader>,
@@ -119,7 +121,7 @@ impl Keyspace for KeyspaceService {
         };
         let state = u8::try_from(request.state).ok().and_then(KeyspaceState::from_byte);
         let state =
-            state.ok_or_else(|| Status::invalid_argument("keyspaces have no such state"))?;
+            state.ok_or_else(|| Status::invalid_argument("invalid keyspace state"))?;
         let changed = self.ask_for_one(request.header, move |scheduler, now| {
             scheduler.set_keyspace_state(now, id, state)
         });
@@ -128,7 +130,8 @@ impl Keyspace for KeyspaceService {
     }
 }
 
-/// An id that no keyspace has. Identities with more than an id belong to API V3.
+/// An ID that matches no keyspace. It is used for `KeyspaceIdentity` lookups, which belong to the
+/// unsupported API V3.
 const NO_KEYSPACE: u32 = u32::MAX;
 
 fn to_proto(keyspace: &scheduler::Keyspace) -> keyspacepb::KeyspaceMeta {

@@ -1,11 +1,13 @@
-//! `meta_storagepb.MetaStorage`: where PD's processes tell clients of each other. There is one process here, and nothing
-//! to be found: `Get` answers that, and clients go on at once instead of asking again for five seconds.
+//! The `meta_storagepb.MetaStorage` service, which clients use to discover PD's microservices.
+//!
+//! tinykv has no microservices, so `Get` returns an empty result. Clients then proceed immediately
+//! instead of retrying for five seconds.
 
 use proto::meta_storagepb::{self, GetRequest, GetResponse, meta_storage_server::MetaStorage};
 use tonic::{Request, Response, Status};
 use types::ClusterId;
 
-/// The service of a scheduler.
+/// Implements `meta_storagepb.MetaStorage`.
 #[derive(Clone, Debug)]
 pub(crate) struct MetaStorageService(pub(crate) ClusterId);
 

@@ -1,4 +1,4 @@
-//! The gRPC services of a scheduler. [`mux`] routes a request to its service.
+//! The scheduler's gRPC services. [`mux`] routes each request to its service.
 
 pub(crate) mod etcd;
 pub(crate) mod keyspace;

@@ -37,7 +37,8 @@ use super::{
 };
 use crate::members::{Forward, MembersService, join::Newcomer};
 
-/// The services on a scheduler's port: gRPC by path, everything else is HTTP.
+/// The services on a scheduler's port. gRPC requests are routed by path, and all other requests go
+/// to the HTTP API.
 #[derive(Clone, Debug)]
 pub(crate) struct SchedulerMux {
     pub(crate) pd: PdServer<PdService>,
@@ -54,7 +55,7 @@ pub(crate) struct SchedulerMux {
 }
 
 impl SchedulerMux {
-    /// What a client may ask the health of.
+    /// Service names that the gRPC health check accepts.
     pub(crate) const SERVICES: &[&str] = &[
         "pdpb.PD",
         "schedulerpb.Scheduler",
@@ -76,7 +77,8 @@ impl SchedulerMux {
     fn answer_here(&self, mut request: Request<Incoming>) -> ResponseFuture {
         match service_of(&request) {
             "pdpb.PD" => Either::Left(self.pd.clone().call(request)),
-            // The course's scheduler: the same messages under another name.
+            // The TinyKV course's scheduler service uses PD's messages under a different service
+            // name.
             "schedulerpb.Scheduler" => {
                 rename_service(&mut request, "pdpb.PD");
                 Either::Left(self.pd.clone().call(request))
@@ -95,8 +97,8 @@ impl SchedulerMux {
     }
 }
 
-/// A scheduler's port, also while the process waits to become a member of one: then it says so, and refuses everything
-/// else. Clones are the same.
+/// The startup gate of a scheduler's port. Until the process has joined a group, the gate reports
+/// that it has no cluster and rejects all other requests. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct SchedulerGate(Arc<SchedulerServices>);
 
@@ -107,15 +109,15 @@ struct SchedulerServices {
 }
 
 impl SchedulerGate {
-    /// A port on which nothing is served yet.
+    /// Creates a closed gate.
     pub(crate) fn new(newcomer: Newcomer) -> SchedulerGate {
         let (newcomer, services) = (MembersServer::new(newcomer), SetOnce::new());
         SchedulerGate(Arc::new(SchedulerServices { newcomer, services }))
     }
 
-    /// Serves from now on.
+    /// Opens the gate and starts routing requests to `services`.
     pub(crate) fn open(&self, services: SchedulerMux) {
-        self.0.services.set(services).expect("a scheduler begins to serve once");
+        self.0.services.set(services).expect("scheduler gate should be opened only once");
     }
 }
 
@@ -134,13 +136,13 @@ impl Service<Request<Incoming>> for SchedulerGate {
         }
         match service_of(&request) {
             "tinykv.internal.Members" => Either::Left(self.0.newcomer.clone().call(request)),
-            // PD's words.
+            // Same message as PD.
             _ if is_grpc(&request) => {
                 let status = Status::unavailable("server not started");
                 Either::Right(ready(Ok(status.into_http())))
             }
             _ => {
-                Either::Left(serve_http(probes::starting("it waits for other schedulers"), request))
+                Either::Left(serve_http(probes::starting("waiting for other schedulers"), request))
             }
         }
     }

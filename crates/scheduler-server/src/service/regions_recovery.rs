@@ -1,4 +1,5 @@
-//! `tinykv.internal.RegionsRecovery`: an operator gives stores up, and has regions brought back.
+//! The `tinykv.internal.RegionsRecovery` service, through which an operator declares stores failed
+//! and recovers their regions.
 
 use proto::internal::{
     RecoveryBegun, RecoveryPlan, RecoveryProgress, ShowRecovery, StoresLost,
@@ -10,7 +11,7 @@ use types::StoreId;
 use super::pd::status;
 use crate::recovery::{plan_wire, quorum_loss::QuorumRecovery};
 
-/// The service of a scheduler.
+/// Implements `tinykv.internal.RegionsRecovery`.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionsRecoveryService(pub(crate) QuorumRecovery);
 

@@ -1,5 +1,7 @@
-//! URLs of members as whoever asks can dial them: by TLS, if the question came so. Clients compare them with their own settings,
-//! and a cluster that moves to TLS has clients of both kinds.
+//! Rewrites member URLs in responses to `https://` if the request arrived over TLS.
+//!
+//! Clients compare these URLs with their own configuration, and a cluster that is migrating to TLS
+//! has both TLS and plaintext clients.
 
 use axum::Extension;
 use http::Extensions;
@@ -7,7 +9,7 @@ use proto::{etcdserverpb::MemberListResponse, pdpb::GetMembersResponse};
 use rpc::net::acceptor::Caller;
 use serde_json::Value;
 
-/// The answer to a question that came with `extensions`.
+/// Rewrites the URLs in a `GetMembers` response. `extensions` are those of the request.
 pub(crate) fn of_members(extensions: &Extensions, answer: &mut GetMembersResponse) {
     if extensions.get::<Caller>().is_none() {
         return;
@@ -18,7 +20,7 @@ pub(crate) fn of_members(extensions: &Extensions, answer: &mut GetMembersRespons
     }
 }
 
-/// The same in etcd's words.
+/// Rewrites the URLs in an etcd `MemberList` response.
 pub(crate) fn of_member_list(extensions: &Extensions, answer: &mut MemberListResponse) {
     if extensions.get::<Caller>().is_some() {
         for member in &mut answer.members {
@@ -27,7 +29,7 @@ pub(crate) fn of_member_list(extensions: &Extensions, answer: &mut MemberListRes
     }
 }
 
-/// The same in JSON, of which all texts are looked at.
+/// Rewrites every string in a JSON response that starts with `http://`.
 pub(crate) fn in_json(asked: Option<Extension<Caller>>, mut answer: Value) -> Value {
     if asked.is_some() {
         change(&mut answer);

@@ -1,8 +1,11 @@
 //! Authorization for GC barriers (service safe points).
 //!
-//! In a cluster with roles, a barrier belongs to the certificate name that set it. Only that name and admins may move or remove it.
-//! The owner is stored as a second barrier, the *owner record*, which has the largest timestamp and so holds nothing back. This
-//! needs no new log format, and schedulers of older versions replicate and expire the record like any other barrier.
+//! In a cluster with roles, a barrier belongs to the certificate name that set it. Only that name
+//! and admins may move or remove it.
+//!
+//! The owner is stored as a second barrier, the *owner record*, which has the maximum timestamp and
+//! therefore never blocks GC. This needs no new log format, and older schedulers replicate and
+//! expire the record like any other barrier.
 
 use rpc::{auth::Role, net::acceptor::Caller};
 use scheduler::{Answer, Error, Now, Scheduler, ServiceSafePoint};
@@ -11,26 +14,27 @@ use types::{Code, TimeStamp, limits::SERVICE_ID_BYTES_MAX};
 
 use super::PdService;
 
-/// The service name under which older clients move the txn safe point.
+/// The service ID under which older clients advance the txn safe point.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 
-/// The prefix of owner records. A hash of the barrier's id and the owner's name follow.
+/// The name prefix of owner records. It is followed by a hash of the barrier ID and by the owner's
+/// name.
 const OWNER_RECORD: &str = "tinykv-owner/";
 
-/// The prefix of the barriers that backups set.
+/// The name prefix of the barriers that backups set.
 const BACKUP: &[u8] = b"tinykv-backup-";
 
-/// Whether `barrier` is an owner record, which listings omit.
+/// Returns true if `barrier` is an owner record. Listings omit owner records.
 pub(crate) fn is_owner_record(barrier: &ServiceSafePoint) -> bool {
     barrier.service.starts_with(OWNER_RECORD.as_bytes())
 }
 
-/// The caller of `request`, if the cluster has roles.
+/// Returns the caller of `request`, or `None` if the cluster has no roles.
 pub(super) fn caller_of<Q>(request: &Request<Q>) -> Option<Caller> {
     request.extensions().get::<Caller>().filter(|caller| caller.has_limits()).cloned()
 }
 
-/// The part of an owner record's name that identifies the barrier `id`.
+/// Returns the prefix of the owner record's name for the barrier `id`.
 fn record_prefix(id: &[u8]) -> Vec<u8> {
     format!("{OWNER_RECORD}{:016x}/", txn::deadlock::key_hash(id)).into_bytes()
 }
@@ -44,10 +48,11 @@ pub(super) struct BarrierChange<'a> {
 }
 
 impl PdService {
-    /// Runs `apply` if the caller may make `change`, and updates the owner record. `apply` gets the TTL to use.
+    /// Runs `apply` if the caller is authorized to make `change`, and updates the owner record.
+    /// `apply` receives the TTL to use.
     ///
     /// # Errors
-    /// The outer error is a missing permission. The inner error comes from the scheduler.
+    /// The outer error means that permission was denied. The inner error comes from the scheduler.
     pub(super) async fn change_barrier<T>(
         &self,
         change: BarrierChange<'_>,
@@ -57,7 +62,7 @@ impl PdService {
             if let Some(space) = caller.space() {
                 let (name, code) = (caller.name().unwrap_or_default(), Code::RoleMissing);
                 return Err(caller.refuse(format!(
-                    "{name} may touch only {space}, and a GC barrier applies to all keys [{code}]"
+                    "cannot change a GC barrier: it applies to all keys, but {name} may access only {space} [{code}]"
                 )));
             }
             if change.id == GC_WORKER || change.id.starts_with(OWNER_RECORD.as_bytes()) {
@@ -86,7 +91,7 @@ impl PdService {
 }
 
 impl BarrierChange<'_> {
-    /// The name of the owner record that makes the caller the barrier's owner.
+    /// Returns the name of the owner record that would make the caller the barrier's owner.
     fn own_record(&self) -> Option<Vec<u8>> {
         let mut record = record_prefix(self.id);
         record.extend(self.caller.as_ref()?.name()?.as_bytes());
@@ -94,7 +99,7 @@ impl BarrierChange<'_> {
         Some(record)
     }
 
-    /// The barrier and its owner record among `barriers`.
+    /// Finds the barrier and its owner record in `barriers`.
     fn find<'a>(
         &self,
         barriers: &'a [ServiceSafePoint],
@@ -104,7 +109,7 @@ impl BarrierChange<'_> {
         Some((barrier, barriers.iter().find(|record| record.service.starts_with(&prefix))))
     }
 
-    /// The TTL with which the change may be applied, or the reason why it may not.
+    /// Returns the TTL to apply the change with, or the reason the change is denied.
     fn allowed_ttl(&self, barriers: &[ServiceSafePoint]) -> Result<i64, String> {
         let writer = self.caller.as_ref().filter(|caller| !caller.has_role(Role::Admin));
         let Some((caller, (barrier, record))) = writer.zip(self.find(barriers)) else {
@@ -115,7 +120,8 @@ impl BarrierChange<'_> {
             Some(record) => {
                 Some(String::from_utf8_lossy(&record.service[record_prefix(self.id).len()..]))
             }
-            // A barrier that predates roles has no owner. Its service must still be able to advance it.
+            // A barrier created before roles were enabled has no owner. Its service must still be
+            // able to advance it.
             None => self.id.starts_with(BACKUP).then(|| "a backup".into()),
         };
         match owner {
@@ -125,7 +131,7 @@ impl BarrierChange<'_> {
                 Ok(self.ttl_seconds.max(barrier.ttl_seconds))
             }
             Some(owner) => Err(format!(
-                "{} cannot move or remove the GC barrier {}: it belongs to {owner}, so this needs the role admin [{}]",
+                "{} cannot move or remove the GC barrier {}: it belongs to {owner}, so the admin role is required [{}]",
                 caller.name().unwrap_or_default(),
                 types::key::display(self.id),
                 Code::RoleMissing,
@@ -133,8 +139,8 @@ impl BarrierChange<'_> {
         }
     }
 
-    /// Gives the barrier an owner record with the barrier's TTL, and removes the records of barriers that no longer exist.
-    /// The caller waits until these changes are durable.
+    /// Writes an owner record with the same TTL as the barrier, and removes the records of barriers
+    /// that no longer exist. The caller must wait until these changes are durable.
     fn update_owner_records(
         &self,
         scheduler: &mut Scheduler,

@@ -1,10 +1,11 @@
-//! Garbage collection as clients steer it today: a safe point for transactions, one for versions, and barriers. What these are
-//! is in `scheduler/gc_state.rs`.
+//! PD's GC RPCs, which manage the txn safe point, the GC safe point and GC barriers. See
+//! `scheduler/gc_state.rs` for their definitions.
 //!
-//! They are the whole cluster's. A keyspace has none of its own: a request that only asks, or puts up barriers, is taken for
-//! the cluster; one that collects in a keyspace alone is refused, as PD does it.
+//! GC state is cluster-wide, and keyspaces have none of their own. A keyspace-scoped request that
+//! reads state or sets a barrier applies to the whole cluster. A request that advances the safe
+//! point of a single keyspace is rejected, as in PD.
 //!
-//! A safe point never moves back, so no caller may move one past the current timestamp.
+//! Safe points never move backwards, so no caller may advance one past the current timestamp.
 
 use proto::pdpb::{self, keyspace_scope::Keyspace};
 use scheduler::{Advanced, Error, GcState, Now, Scheduler, ServiceSafePoint};
@@ -16,7 +17,7 @@ use super::{
     barriers::{BarrierChange, GC_WORKER, caller_of, is_owner_record},
 };
 
-/// The id that stands for the whole cluster. Those of keyspaces have three bytes.
+/// The keyspace ID that denotes the whole cluster. Real keyspace IDs fit in three bytes.
 const NO_KEYSPACE: u32 = u32::MAX;
 const KEYSPACE_MAX: u32 = (1 << 24) - 1;
 
@@ -44,7 +45,7 @@ impl PdService {
             Ok(scheduler::Answer { value: (state.value, keyspaces.value), after })
         });
         let (header, (state, keyspaces)) = self.split(found.await)?;
-        // They have no state of their own.
+        // Keyspaces have no GC state of their own.
         let empty = keyspaces.iter().map(|keyspace| pdpb::GcState {
             keyspace_scope: scope(keyspace.id),
             ..pdpb::GcState::default()
@@ -150,7 +151,7 @@ impl PdService {
         self.check(&request.header)?;
         let (id, at) = (&request.service_id[..], TimeStamp(request.safe_point));
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
-        // A barrier in the future is harmless, because it holds nothing back.
+        // A barrier at a future timestamp is harmless, because it does not block GC.
         let checked = if id == GC_WORKER { self.check_not_future(at).await } else { Ok(()) };
         let smallest = self.change_barrier(change, |scheduler, now, ttl| {
             checked?;
@@ -178,7 +179,7 @@ impl PdService {
         Err(Error::Invalid { detail })
     }
 
-    /// Moves a safe point of the whole cluster.
+    /// Advances a cluster-wide safe point. Rejects keyspace-scoped requests.
     async fn collect_in(
         &self,
         scope: &Option<pdpb::KeyspaceScope>,
@@ -188,7 +189,7 @@ impl PdService {
         + 'static,
     ) -> Result<(Option<pdpb::ResponseHeader>, Advanced), Status> {
         if let Some(id) = keyspace(scope) {
-            let why = format!("keyspace {id} has no garbage collection of its own");
+            let why = format!("keyspace {id} does not support keyspace-level GC");
             return Ok((self.failed(pdpb::ErrorType::Unknown, why), Advanced::default()));
         }
         let advanced = async {
@@ -198,7 +199,8 @@ impl PdService {
         self.or_in_header(advanced.await)
     }
 
-    /// Header and content of an answer. A request that makes no sense is told so in the header: these calls are that new.
+    /// Splits a result into a response header and a payload. Unlike in PD's older RPCs, an invalid
+    /// request is reported in the header instead of as a gRPC status.
     fn or_in_header<T: Default>(
         &self,
         result: Result<T, Error>,
@@ -213,7 +215,7 @@ impl PdService {
     }
 }
 
-/// The keyspace that a request names; `None`: the whole cluster.
+/// Returns the keyspace that a request is scoped to, or `None` for the whole cluster.
 fn keyspace(scope: &Option<pdpb::KeyspaceScope>) -> Option<u32> {
     match scope.as_ref()?.keyspace.as_ref()? {
         Keyspace::KeyspaceId(id) => Some(*id).filter(|id| *id <= KEYSPACE_MAX),

@@ -1,12 +1,14 @@
-//! Region heartbeats: one stream of each store, on which its reports come in and its orders go out.
+//! Region heartbeat streams. Each store has one stream, which carries its heartbeats in and
+//! operator steps out.
 //!
-//! The two directions do not wait for each other. Reports are taken as they come, in the order of the stream; nobody
-//! acknowledges them. What there is to say (an order, a refusal) goes into a bounded queue; what does not fit is
-//! dropped, since an order is repeated until a report shows that it was carried out.
+//! The two directions are independent. Heartbeats are processed in stream order and are not
+//! acknowledged. Responses (operator steps and errors) go into a bounded queue and are dropped when
+//! it is full. That is safe because a step is resent until a heartbeat shows that it has completed.
 //!
-//! Invariant: a store has one stream at most. It belongs to the store from its first report on; a newer stream of the
-//! same store ends it. A store that leads nothing says at the beginning who it is, in a report without a region: when a
-//! stream ends and no newer one has taken its place, the scheduler knows at once that the store may be gone.
+//! Invariant: a store has at most one stream. A stream is bound to a store by its first heartbeat,
+//! and a newer stream from the same store closes it. A store without leaders identifies itself by
+//! first sending a heartbeat with no region. When a stream ends without being replaced, the
+//! scheduler therefore knows immediately that the store may be down.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +19,7 @@ use futures_util::{
     FutureExt, StreamExt,
     future::{BoxFuture, ready},
 };
-use proto::pdpb::{self, RegionHeartbeatResponse as Said};
+use proto::pdpb::{self, RegionHeartbeatResponse};
 use rpc::convert;
 use scheduler::{Answer, Error, LogPosition, Order, Scheduler, SchedulerHandle};
 use tokio::sync::{Notify, mpsc};
@@ -30,10 +32,10 @@ use types::{
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
 
-/// One thing that is said on a stream; an error ends it.
-type Item = Result<Said, Status>;
+/// One outgoing stream item. An error ends the stream.
+type Item = Result<RegionHeartbeatResponse, Status>;
 
-/// The streams of all stores. Clones share them.
+/// The heartbeat streams of all stores. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streams {
     inside: Arc<Mutex<Inside>>,
@@ -41,22 +43,22 @@ pub(super) struct Streams {
 
 #[derive(Debug, Default)]
 struct Inside {
-    /// How many streams there have been.
+    /// Number of streams opened so far.
     opened: u64,
     by_store: BTreeMap<StoreId, Arc<Outlet>>,
 }
 
-/// The end of a stream where things are said.
+/// The sending side of a stream.
 #[derive(Debug)]
 struct Outlet {
-    /// Greater than that of each stream before.
+    /// Sequence number of the stream. Newer streams have higher numbers.
     number: u64,
     queue: mpsc::Sender<Item>,
-    /// A newer stream has taken its place.
+    /// Notified when a newer stream from the same store replaces this one.
     replaced: Notify,
 }
 
-/// A stream as long as it is open.
+/// A guard for an open stream. Dropping it unbinds the stream from its store.
 #[derive(Debug)]
 struct Open {
     streams: Streams,
@@ -79,7 +81,8 @@ impl Streams {
 }
 
 impl Open {
-    /// The stream brings reports of `store`: it gets that store's orders from now on, unless a newer stream does.
+    /// Binds the stream to `store`, so that it receives the store's operator steps. Does nothing if
+    /// a newer stream is already bound.
     fn bind(&self, store: StoreId) {
         let mut inside = self.streams.lock();
         match inside.by_store.get(&store) {
@@ -88,11 +91,13 @@ impl Open {
             None => {}
         }
         inside.by_store.insert(store, Arc::clone(&self.outlet));
-        // Under the lock, here and below: of a stream that ends and one that begins the scheduler hears in this order.
+        // Notify the scheduler while holding the lock, here and in `drop`, so that it sees streams
+        // opening and closing in the right order.
         self.tell(move |scheduler| scheduler.store_is_back(store));
     }
 
-    /// Tells the scheduler something that it forgets with a restart. One that has stopped need not know.
+    /// Applies an in-memory update to the scheduler. Failures are ignored, because a stopped
+    /// scheduler does not need the update.
     fn tell(&self, what: impl FnOnce(&mut Scheduler)) {
         drop(self.scheduler.submit(|scheduler, _| {
             what(scheduler);
@@ -115,29 +120,33 @@ impl Drop for Open {
 }
 
 impl Outlet {
-    /// Says something, unless too much waits already or the other side is gone.
+    /// Queues an item, or drops it if the queue is full or the stream is closed.
     fn offer(&self, item: Item) {
         let _ = self.queue.try_send(item);
     }
 }
 
 impl PdService {
-    /// Serves a stream of a store: takes its reports, and returns what there is to say to it. It ends when the reports
-    /// end, at the first request that is none (its status comes last), or when a newer stream takes its place.
+    /// Serves a store's heartbeat stream, and returns the response stream.
+    ///
+    /// The response stream ends when the request stream ends, when a newer stream replaces it, or
+    /// at the first invalid request. In the last case, the final item is that request's error.
     pub(crate) fn serve_heartbeats(
         &self,
         reports: BoxStream<pdpb::RegionHeartbeatRequest>,
-    ) -> BoxStream<Said> {
+    ) -> BoxStream<RegionHeartbeatResponse> {
         let (open, said) = self.streams.open(self.scheduler.clone());
-        // A task of its own: reports are taken also while the store does not read what is said to it.
+        // Use a separate task, so that heartbeats are processed even if the store is not reading
+        // responses.
         tokio::spawn(self.clone().take_reports(reports, open));
         Box::pin(ReceiverStream::new(said))
     }
 
-    /// Pushes the orders that nobody has asked for to the streams of their leaders' stores.
+    /// Sends operator steps to the stores of their region leaders, without waiting for the next
+    /// heartbeat.
     ///
     /// # Errors
-    /// The scheduler has stopped.
+    /// Fails if this member is not the leader or has stopped.
     pub(crate) async fn push_orders(&self) -> Result<(), Error> {
         for order in self.scheduler.take_orders().await? {
             let outlet = self.streams.lock().by_store.get(&order.leader.store_id).cloned();
@@ -158,10 +167,10 @@ impl PdService {
             let answer = tokio::select! {
                 answer = taken.next() => answer,
                 () = outlet.queue.closed() => break None,
-                // Stores look for the next leader, and tell that one everything.
+                // Stores then find the new leader and report all their regions to it.
                 error = &mut deposed => break Some(Err(status(error))),
                 () = outlet.replaced.notified() => {
-                    break Some(Err(Status::aborted("the store has opened a newer stream")));
+                    break Some(Err(Status::aborted("heartbeat stream replaced by a newer stream from the same store")));
                 }
             };
             match answer {
@@ -176,13 +185,13 @@ impl PdService {
         }
     }
 
-    /// Takes one report, now. What there is to say to it comes when it may be seen; an error is the last thing that is
-    /// said.
+    /// Submits one heartbeat immediately. The returned future yields the response, if any, once the
+    /// state behind it is durable. An `Err` holds the final item of the stream.
     fn take_report(
         &self,
         report: Result<pdpb::RegionHeartbeatRequest, Status>,
         open: &Arc<Open>,
-    ) -> BoxFuture<'static, Result<Option<Said>, Item>> {
+    ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
         let checked = report.and_then(|report| self.check(&report.header).map(|()| report));
         let report = match checked {
             Ok(report) => report,
@@ -190,9 +199,10 @@ impl PdService {
         };
         let region_id = report.region.as_ref().map_or(0, |region| region.id);
         let target_peer = report.leader;
-        let refused = move |header| Said { header, region_id, target_peer, ..Said::default() };
+        let refused = move |header| RegionHeartbeatResponse { header, region_id, target_peer, ..RegionHeartbeatResponse::default() };
         let Some(leader) = target_peer else {
-            // Only leaders report; one that names none is on its way out.
+            // Only leaders send heartbeats. A heartbeat without a leader comes from a peer that is
+            // stepping down.
             return ready(Ok(None)).boxed();
         };
         if report.region.is_none() && leader.id == 0 {
@@ -216,7 +226,7 @@ impl PdService {
             let kind = error_type(&error);
             let refusal = refused(this.failed(kind, status(error).message()));
             match kind {
-                // Without stores there is nothing that a stream could report.
+                // End the stream, because a cluster without stores has no regions to report.
                 pdpb::ErrorType::NotBootstrapped => Err(Ok(refusal)),
                 _ => Ok(Some(refusal)),
             }
@@ -224,12 +234,12 @@ impl PdService {
         .boxed()
     }
 
-    /// A store says whose stream this is.
+    /// Handles the region-less heartbeat with which a store identifies its stream.
     fn greet(
         &self,
         store: StoreId,
         open: &Arc<Open>,
-    ) -> BoxFuture<'static, Result<Option<Said>, Item>> {
+    ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
         let known = self.scheduler.submit(move |scheduler, _| scheduler.get_store(store));
         let open = Arc::clone(open);
         async move {
@@ -241,7 +251,7 @@ impl PdService {
         .boxed()
     }
 
-    fn order_to_proto(&self, order: Order) -> Said {
-        Said { header: self.header(), ..convert::order_to_proto(order) }
+    fn order_to_proto(&self, order: Order) -> RegionHeartbeatResponse {
+        RegionHeartbeatResponse { header: self.header(), ..convert::order_to_proto(order) }
     }
 }

@@ -1,7 +1,7 @@
-//! Regions that clients look up: at the leader, or at a follower if the client allows that.
+//! Region lookups, served by the leader or, if the client allows it, by a follower.
 //!
-//! A follower knows what is committed, and not what is new. What it does not find it does not deny: its answer says that
-//! the leader has to be asked.
+//! A follower knows only committed state and may lack recent updates. If its result is incomplete,
+//! it returns an error that makes the client retry on the leader.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::{PdService, status};
 
-/// The header by which a client allows a follower to answer.
+/// The header with which a client allows a follower to serve the request.
 pub(crate) const ALLOW_FOLLOWER: &str = "pd-allow-follower-handle";
 
-/// What is found.
+/// The result of a region lookup.
 pub(super) trait Found: Default + Send + 'static {
-    /// Whether a client can use it: it finds regions, and who leads them.
+    /// Returns true if the result is usable: it contains regions, and each has a known leader.
     fn is_whole(&self) -> bool;
 }
 
@@ -44,7 +44,7 @@ impl Found for pdpb::QueryRegionResponse {
 type FoundOrNot<T> = Result<(Option<pdpb::ResponseHeader>, T), Status>;
 
 impl PdService {
-    /// Finds regions for a client that has sent `metadata`.
+    /// Looks up regions. A follower serves the lookup only if the request's `metadata` allows it.
     pub(super) async fn find<T: Found>(
         &self,
         metadata: &MetadataMap,
@@ -57,7 +57,7 @@ impl PdService {
         }
     }
 
-    /// Finds regions as far as this member knows them.
+    /// Looks up regions in this member's state, even if it is a follower.
     pub(super) async fn find_here<T: Found>(
         &self,
         find: impl Fn(&Scheduler) -> Result<Answer<T>, Error> + Send + 'static,

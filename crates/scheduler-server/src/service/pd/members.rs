@@ -1,4 +1,4 @@
-//! Who the members are, and which of them leads.
+//! Lists the scheduler members and finds the leader.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -14,27 +14,27 @@ use tonic::{Status, transport::Channel};
 use super::{PdService, status};
 use crate::members::DIAL_TIMEOUT;
 
-/// How long a leader may take to say that it leads.
+/// Timeout for a member to confirm that it is the leader.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// The time between two questions to one that does not say so, unless another one leads before.
+/// Delay before asking an unconfirmed leader again. A leader change ends the delay early.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The way to a leader, by its address.
+/// A cached channel to the leader, along with the leader's address.
 pub(super) type Way = Arc<Mutex<Option<(String, Channel)>>>;
 
-/// Who a scheduler member is, as clients see it.
+/// A scheduler member as reported to clients.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) id: u64,
-    /// What clients dial: `host:port`.
+    /// The `host:port` that clients connect to.
     pub(crate) client_address: String,
-    /// It has no vote yet.
+    /// True if the member is not a voter yet.
     pub(crate) is_learner: bool,
 }
 
-/// All members, and the one that leads.
+/// All members, and the leader if one is known.
 pub(crate) type Members = (Vec<Member>, Option<Member>);
 
 impl Member {
@@ -55,8 +55,9 @@ impl Member {
 }
 
 impl PdService {
-    /// All members and the one that leads, by its own word: whoever is sent to one that has just died, or is back and does not lead
-    /// any more, may give up. While there is none, this waits, but no longer than `patience`.
+    /// Returns all members and the leader, waiting up to `max_wait` for a leader that confirms its
+    /// own leadership. Clients may give up if they are sent to a member that has just died, or that
+    /// has restarted and is no longer the leader.
     pub(crate) async fn members_within(&self, patience: Duration) -> Result<Members, Status> {
         let mut leadership = self.scheduler.leadership();
         let found = timeout(patience, async {
@@ -66,7 +67,7 @@ impl PdService {
                 }
                 let members = self.members()?;
                 let serves = leadership.borrow().serves;
-                // One that has just been elected refuses its clients until it knows everything.
+                // A newly elected leader rejects clients until it has caught up.
                 let leads = match &members.1 {
                     Some(leader) if leader.id == self.member.id => serves,
                     Some(leader) => self.leads(leader).await,
@@ -81,7 +82,8 @@ impl PdService {
         found.await.unwrap_or_else(|_| self.members())
     }
 
-    /// Asks a member whether it leads. One that does not waits for the next leader before it answers.
+    /// Asks a member whether it is the leader. A member that is not the leader may delay its
+    /// response until one is elected.
     async fn leads(&self, member: &Member) -> bool {
         let Ok(channel) = self.channel(&member.client_address) else { return false };
         let mut member_itself = PdClient::new(channel);
@@ -90,10 +92,10 @@ impl PdService {
         answer.get_ref().leader.as_ref().is_some_and(|leader| leader.member_id == member.id)
     }
 
-    /// A connection to the leader at `address`.
+    /// Returns a channel to the leader at `address`, reusing the cached one if possible.
     ///
     /// # Errors
-    /// The address is none, for this reason.
+    /// Returns an error message if `address` is invalid.
     pub(crate) fn channel(&self, address: &str) -> Result<Channel, String> {
         let mut way = self.way.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, channel)) = &*way
@@ -107,7 +109,8 @@ impl PdService {
         Ok(channel)
     }
 
-    /// The members as this one knows them. Each looks the same from everywhere.
+    /// Returns the members according to this member's state. The details come from replicated
+    /// state, so every member reports them identically.
     pub(crate) fn members(&self) -> Result<Members, Status> {
         let known = self.scheduler.look(|core| {
             let members = core.state().members().values().map(|member| Member {

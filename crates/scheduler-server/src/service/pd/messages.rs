@@ -1,4 +1,4 @@
-//! What the scheduler knows, in PD's messages, and back.
+//! Conversions between scheduler types and PD's protobuf messages.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use scheduler::{Error, Now, RegionInfo, Scheduler, StoreInfo, StoreState, StoreS
 use tonic::Status;
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
-/// Regions by key, by the key before, and by id, each region once.
+/// Looks up regions by key, by previous key and by ID. Each region appears once in the response.
 pub(super) fn query_regions(
     scheduler: &Scheduler,
     request: &pdpb::QueryRegionRequest,
@@ -38,7 +38,8 @@ pub(super) fn query_regions(
     Ok(scheduler::Answer { value, after })
 }
 
-/// The regions of several ranges, up to `limit` (0: all). Neighbouring ranges may share a region; it is there once.
+/// Returns up to `limit` regions that overlap `ranges`, where 0 means no limit. A region shared by
+/// adjacent ranges appears once.
 pub(super) fn batch_scan_regions(
     scheduler: &Scheduler,
     ranges: &[KeyRange],
@@ -62,7 +63,8 @@ pub(super) fn batch_scan_regions(
     Ok(scheduler::Answer { value, after })
 }
 
-/// Whether `regions`, which lie in `ranges` and ascend, have all keys of these, as far as they go: a limit may have cut them off.
+/// Returns true if `regions` cover `ranges` without gaps. `regions` must be sorted and overlap
+/// `ranges`. Keys beyond the last region are ignored if the scan was truncated by `limit`.
 pub(super) fn cover(regions: &[Arc<RegionInfo>], ranges: &[KeyRange], limit: usize) -> bool {
     let is_cut_off = 0 < limit && limit <= regions.len();
     let mut regions = regions.iter().map(|info| &info.region.range).peekable();
@@ -87,7 +89,7 @@ pub(super) fn cover(regions: &[Arc<RegionInfo>], ranges: &[KeyRange], limit: usi
     })
 }
 
-/// What a leader reports; `None` if it says of no region.
+/// Converts a region heartbeat. Returns `None` if it has no region.
 pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Option<RegionInfo> {
     let down =
         |down: &pdpb::PeerStats| Some((convert::peer(down.peer.as_ref()?), down.down_seconds));
@@ -106,7 +108,7 @@ pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Op
     })
 }
 
-/// What is or was being done to a region. The kinds are words, as PD has them.
+/// Converts a running or finished operator. As in PD, the kinds are a comma-separated string.
 pub(super) fn operator_to_proto(info: scheduler::OperatorInfo) -> pdpb::GetOperatorResponse {
     let status = match info.status {
         scheduler::Status::Running => pdpb::OperatorStatus::Running,
@@ -166,8 +168,8 @@ pub(super) fn region_response(info: &RegionInfo) -> pdpb::RegionResponse {
     pdpb::RegionResponse { region, leader, down_peers, pending_peers, buckets }
 }
 
-/// Refuses a store that nobody could dial: every client would be sent there. A store inside of the scheduler's process
-/// has a name instead.
+/// Rejects a store address that cannot be dialled, since it would be given to every client.
+/// Embedded stores, which run in the scheduler's process, have a name instead of an address.
 pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
     if store.address.starts_with("embedded-store-") {
         return Ok(());
@@ -175,13 +177,13 @@ pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
     match store.address.parse::<Address>() {
         Ok(address) if !address.is_wildcard() && address.port != 0 => Ok(()),
         _ => Err(Status::unknown(format!(
-            "invalid store address \"{}\": it must be HOST:PORT that clients can dial",
+            "invalid store address \"{}\": expected a HOST:PORT that clients can connect to",
             store.address
         ))),
     }
 }
 
-/// The regions that a request is about: newer clients name several.
+/// Returns the IDs of the regions in a scatter request. Newer clients may list several.
 pub(super) fn scattered(request: &pdpb::ScatterRegionRequest) -> Vec<RegionId> {
     let ids = match request.regions_id.as_slice() {
         [] => std::slice::from_ref(&request.region_id),
@@ -216,7 +218,7 @@ pub(super) fn store_to_proto(info: StoreInfo) -> metapb::Store {
     }
 }
 
-/// The newer name of where a store is in its life.
+/// Converts a store state to `NodeState`, its newer equivalent in PD's API.
 pub(super) fn node_state(state: StoreState) -> metapb::NodeState {
     match state {
         StoreState::Up => metapb::NodeState::Serving,
@@ -294,6 +296,6 @@ mod tests {
             assert_eq!(cover(&regions, &ranges, limit), is_covered, "{ranges:?}");
         }
         assert!(!cover(&regions[..2], &[range("a", "")], 0));
-        assert!(cover(&regions[..2], &[range("a", "")], 2), "there may be more");
+        assert!(cover(&regions[..2], &[range("a", "")], 2), "a scan truncated by the limit should count as covering");
     }
 }

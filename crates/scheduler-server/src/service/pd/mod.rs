@@ -1,7 +1,9 @@
-//! `pdpb.PD`: what clients and stores ask the scheduler. Also served as `schedulerpb.Scheduler` (see `mux.rs`).
+//! The `pdpb.PD` service, which clients and stores call. It is also served as
+//! `schedulerpb.Scheduler` (see `mux.rs`).
 //!
-//! Every answer carries the cluster's id. A request for another cluster is refused with FAILED_PRECONDITION; a
-//! cluster without stores answers with NOT_BOOTSTRAPPED in the header. What is not listed answers UNIMPLEMENTED.
+//! Every response carries the cluster ID. A request for another cluster is rejected with
+//! FAILED_PRECONDITION. A cluster without stores returns NOT_BOOTSTRAPPED in the response header.
+//! Unsupported methods return UNIMPLEMENTED.
 
 mod barriers;
 mod gc;
@@ -33,13 +35,13 @@ pub(crate) use lookups::ALLOW_FOLLOWER;
 pub(crate) use members::Member;
 pub(crate) use messages::check_address;
 
-/// The service of a scheduler.
+/// Implements `pdpb.PD`.
 #[derive(Clone, Debug)]
 pub(crate) struct PdService {
     scheduler: SchedulerHandle,
     cluster_id: ClusterId,
     member: Member,
-    /// How many replicas a region of a new cluster has.
+    /// The replica count that a new cluster is bootstrapped with.
     max_replicas: u32,
     security: Security,
     phase: watch::Receiver<Phase>,
@@ -49,19 +51,21 @@ pub(crate) struct PdService {
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What the scheduler says no to, as gRPC has it: PD answers UNKNOWN with a text, ours has the code behind it.
+/// Converts a scheduler error to a gRPC status. Like PD, it returns most errors as UNKNOWN with a
+/// message, to which it appends the tinykv error code.
 pub(crate) fn status(error: Error) -> Status {
     match error.class() {
         types::ErrorClass::Fatal => {
             Status::unavailable(rpc::convert::with_remedy(&error.to_string(), error.code()))
         }
-        // Clients look for the text, and then for the leader.
+        // Clients match on the message text and then look up the new leader.
         types::ErrorClass::Reroute => Status::unavailable(error.to_string()),
         _ => Status::unknown(format!("{error} [{}]", error.code())),
     }
 }
 
-/// How PD's headers name a refusal; those that it has no word for are a status, or the text of an UNKNOWN.
+/// Returns PD's header error type for `error`. Errors that map to `Unknown` are reported as a gRPC
+/// status, or as the message of an UNKNOWN header error.
 fn error_type(error: &Error) -> pdpb::ErrorType {
     match error {
         Error::NotBootstrapped => pdpb::ErrorType::NotBootstrapped,
@@ -84,7 +88,7 @@ impl PdService {
         PdService { scheduler, cluster_id, member, max_replicas, security, phase, streams, way }
     }
 
-    /// The scheduler behind it, for other ways to ask it.
+    /// Returns the scheduler handle, for use by the other services.
     pub(crate) fn scheduler(&self) -> &SchedulerHandle {
         &self.scheduler
     }
@@ -93,7 +97,7 @@ impl PdService {
         self.cluster_id
     }
 
-    /// The settings that a cluster begins with.
+    /// Returns the configuration that a new cluster is bootstrapped with.
     pub(crate) fn first_config(&self) -> ClusterConfig {
         ClusterConfig { max_peer_count: self.max_replicas }
     }
@@ -102,23 +106,24 @@ impl PdService {
         &self.member
     }
 
-    /// How stores and other members are dialled.
+    /// Returns the TLS settings for connecting to stores and other members.
     pub(crate) fn security(&self) -> &Security {
         &self.security
     }
 
-    /// A header for a request to this service from inside the process.
+    /// Returns a request header for in-process calls to this service.
     pub(crate) fn request_header(&self) -> Option<pdpb::RequestHeader> {
         Some(pdpb::RequestHeader { cluster_id: self.cluster_id.0, ..Default::default() })
     }
 
-    /// The requests of a stream, until the process drains.
+    /// Returns the stream's requests. The stream ends when the process drains.
     fn requests<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> BoxStream<T> {
         listen::while_running(request.into_inner(), &self.phase)
     }
 
-    /// The same for questions, which end with an error when the process drains: one may be on its way that gets no
-    /// answer. Go's clients call a clean end `io.EOF`, and TinySQL then ends its user's connection.
+    /// Like `requests`, but ends the stream with `NotLeader` when the process drains, because a
+    /// request in flight may never get a response. Go clients report a clean end of stream as
+    /// `io.EOF`, which makes TinySQL close its user's connection.
     fn questions<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> BoxStream<T> {
         let phase = self.phase.clone();
         let left = iter::once_with(move || {
@@ -128,7 +133,7 @@ impl PdService {
         self.requests(request).chain(stream::iter(left.flatten())).boxed()
     }
 
-    /// Refuses a request for another cluster.
+    /// Rejects a request that is addressed to another cluster.
     pub(crate) fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         if cluster_id == self.cluster_id.0 {
             return Ok(());
@@ -147,7 +152,8 @@ impl PdService {
         Some(pdpb::ResponseHeader { cluster_id: self.cluster_id.0, error: None })
     }
 
-    /// Asks the core and waits until the answer is durable; every refusal is a status.
+    /// Runs `call` on the scheduler core, and waits until the state behind its result is durable.
+    /// Converts every error to a gRPC status.
     async fn run<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Answer<T>, Error> + Send + 'static,
@@ -155,7 +161,8 @@ impl PdService {
         self.scheduler.run(ask).await.map_err(status)
     }
 
-    /// The header of an answer: refusals that PD puts there are there, others are a status.
+    /// Builds a response header. Errors that PD reports in the header are put there, and all others
+    /// are returned as a gRPC status.
     fn header_of(&self, result: Result<(), Error>) -> Result<Option<pdpb::ResponseHeader>, Status> {
         let Err(error) = result else { return Ok(self.header()) };
         match error_type(&error) {
@@ -164,7 +171,8 @@ impl PdService {
         }
     }
 
-    /// Header and content of an answer; no content if the header has an error.
+    /// Splits a result into a response header and a payload. The payload is empty if the header
+    /// carries an error.
     fn split<T: Default>(
         &self,
         result: Result<T, Error>,
@@ -201,7 +209,8 @@ impl PdService {
         request: pdpb::QueryRegionRequest,
     ) -> Result<pdpb::QueryRegionResponse, Status> {
         self.check(&request.header)?;
-        // Clients open such streams to any member, and ask the leader if this one does not know enough.
+        // Clients open this stream to any member, and fall back to the leader if that member's view
+        // is incomplete.
         let (header, answer) =
             self.find_here(move |scheduler| query_regions(scheduler, &request)).await?;
         Ok(pdpb::QueryRegionResponse { header, ..answer })

@@ -1,4 +1,4 @@
-//! PD's RPCs. Those that need more than one call to the scheduler have their handlers in the neighbouring files.
+//! PD's RPC handlers. Those that need more than one scheduler call are in the sibling modules.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::service::urls;
 
-/// How long clients wait for an election when they ask for the members. client-go gives up after 3 s.
+/// How long `GetMembers` waits for a leader to be elected. client-go times out after 3 s.
 const LEADERLESS_MAX: Duration = Duration::from_millis(2500);
 
 /// Implements RPCs whose handlers are in other files. `(into_inner)` passes the message without the request's metadata.
@@ -54,8 +54,9 @@ impl Pd for PdService {
         split_and_scatter_regions(SplitAndScatterRegionsRequest) -> SplitAndScatterRegionsResponse = on_split_and_scatter_regions;
     }
 
-    /// No header to check: this is how a client learns the cluster's id. Many clients give up, and some crash, when the answer
-    /// names no leader, or one that is dead.
+    /// Returns the members and the leader. The header is not checked, because clients use this call
+    /// to learn the cluster ID. Many clients give up, and some crash, if the response has no leader
+    /// or a dead one.
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
@@ -217,7 +218,7 @@ impl Pd for PdService {
         let request = request.into_inner();
         self.check(&request.header)?;
         let Some(stats) = request.stats else {
-            return Err(Status::unknown("invalid store heartbeat: the statistics are missing"));
+            return Err(Status::unknown("invalid store heartbeat: the store stats are missing"));
         };
         let (id, stats) = (StoreId(stats.store_id), stats_from_proto(&stats));
         let taken = self.scheduler.run(move |scheduler, now| {
@@ -247,12 +248,14 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::ReportMinResolvedTsResponse { header }))
     }
 
-    /// Answers only when there is something to say: see `heartbeats.rs`.
+    /// Serves a region heartbeat stream. Heartbeats are not acknowledged individually (see
+    /// `heartbeats.rs`).
     async fn region_heartbeat(
         &self,
         request: Request<Streaming<pdpb::RegionHeartbeatRequest>>,
     ) -> Answer<BoxStream<pdpb::RegionHeartbeatResponse>> {
-        // Whoever opens a stream takes it for an answer: it has to be a refusal, not the end of a stream.
+        // A store treats a successfully opened stream as acceptance, so a follower must reject the
+        // call instead of ending the stream later.
         self.scheduler.check_leads().map_err(status)?;
         let reports = self.requests(request);
         Ok(Response::new(ending_with_error(self.serve_heartbeats(reports))))
@@ -314,7 +317,8 @@ impl Pd for PdService {
         let limit = scan_limit(request.limit);
         let (header, regions) =
             self.find(&metadata, move |scheduler| scheduler.scan_regions(&range, limit)).await?;
-        // Three lists of the same regions: clients of different ages read different ones.
+        // Return the regions in all three fields, because different client versions read different
+        // ones.
         Ok(Response::new(pdpb::ScanRegionsResponse {
             header,
             region_metas: regions
@@ -343,7 +347,7 @@ impl Pd for PdService {
         let (header, regions) = self.find(&metadata, find).await?;
         let is_answer = header.as_ref().is_some_and(|header| header.error.is_none());
         if is_answer && request.contain_all_key_range && !cover(&regions, &ranges, limit) {
-            let why = "no region is known for some of these keys";
+            let why = "the known regions do not cover all requested key ranges";
             let header = self.failed(pdpb::ErrorType::RegionsNotContainAllKeyRange, why);
             return Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions: vec![] }));
         }
@@ -392,7 +396,8 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetGcSafePointResponse { header, safe_point: safe_point.0 }))
     }
 
-    /// The balancers scatter all regions in time: nothing is done beyond that, and it is done at once.
+    /// Reports success immediately without moving anything, because the balance schedulers spread
+    /// all regions eventually.
     async fn scatter_region(
         &self,
         request: Request<pdpb::ScatterRegionRequest>,
@@ -408,7 +413,8 @@ impl Pd for PdService {
                     ..pdpb::ScatterRegionResponse::default()
                 }));
             };
-            // Clients scatter the regions on both sides of the keys at which they have split.
+            // Clients scatter the regions on both sides of a split key, so it is enough for either
+            // bound to be within the caller's prefix.
             let KeyRange { start, end } = &found.region.range;
             self.check_bounds(caller.as_ref(), |has| has(start) || has(end)).await?;
         }
@@ -442,7 +448,8 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetOperatorResponse { header, region_id, ..Default::default() }))
     }
 
-    /// TiKV asks this at its start; there is no such recovery here.
+    /// Always returns false, because snapshot recovery is not supported. TiKV calls this at
+    /// startup.
     async fn is_snapshot_recovering(
         &self,
         request: Request<pdpb::IsSnapshotRecoveringRequest>,
@@ -453,7 +460,7 @@ impl Pd for PdService {
     }
 }
 
-/// A stream that ends after its first error, as gRPC streams do.
+/// Wraps a stream so that it ends after its first error, as gRPC requires.
 fn ending_with_error<T: Send + 'static>(
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> BoxStream<T> {
@@ -464,7 +471,7 @@ fn ending_with_error<T: Send + 'static>(
     }))
 }
 
-/// How many regions a scan may return: 0 or less is no limit, which the core spells 0.
+/// Converts a scan limit for the core, where 0 means no limit. Negative limits also mean no limit.
 fn scan_limit(limit: i32) -> usize {
     usize::try_from(limit).unwrap_or(0)
 }

@@ -1,4 +1,5 @@
-//! Splits: ids for stores that want to split a region, what came of it, and clients that want regions split.
+//! Split RPCs: ID allocation for stores that are about to split a region, split reports, and splits
+//! requested by clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,18 +14,18 @@ use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
 
 use super::{PdService, barriers::caller_of, messages::split_ids_to_proto};
 
-/// How often it is looked whether regions were split, at most, whatever a client asks for.
+/// Maximum number of retries while waiting for splits, regardless of the client's retry limit.
 const LOOKS_MAX: u64 = 30;
 
-/// Between two looks: at first, and at most.
+/// Initial and maximum delay between retries.
 const LOOK_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// How it stands with the keys at which a client wants regions to begin.
+/// The progress of a client's split request.
 #[derive(Debug, Default)]
 struct Splitting {
-    /// The regions that begin at one of them.
+    /// The regions that already start at one of the split keys.
     done: Vec<RegionId>,
-    /// How many are not there yet.
+    /// Number of split keys that do not start a region yet.
     missing: usize,
 }
 
@@ -74,7 +75,7 @@ impl PdService {
     ) -> Result<pdpb::ReportSplitResponse, Status> {
         self.check(&request.header)?;
         let (Some(left), Some(right)) = (request.left, request.right) else {
-            return Err(Status::unknown("invalid report of a split: a region is missing"));
+            return Err(Status::unknown("invalid split report: the left or right region is missing"));
         };
         let (left, right) = (convert::region(left), convert::region(right));
         let taken =
@@ -120,14 +121,15 @@ impl PdService {
         Ok(pdpb::SplitAndScatterRegionsResponse {
             header,
             split_finished_percentage: splitting.percentage(),
-            // The balancers scatter them as they scatter all others: nothing to wait for.
+            // There is nothing to wait for, because the balance schedulers spread these regions
+            // like any others.
             scatter_finished_percentage: 100,
             regions_id: splitting.regions(),
         })
     }
 
-    /// Rejects a caller that is limited to a prefix unless `is_allowed` returns true. `is_allowed` gets a test for whether a region
-    /// bound is below the prefix.
+    /// Rejects a caller that is restricted to a key prefix unless `is_allowed` returns true.
+    /// `is_allowed` receives a predicate that tests whether a region bound is within the prefix.
     pub(super) async fn check_bounds(
         &self,
         caller: Option<&Caller>,
@@ -145,8 +147,9 @@ impl PdService {
         }
     }
 
-    /// Asks for splits until a region begins at each of `keys`, looking `retries` times more than once, or for half a minute if
-    /// the client leaves that open; answers how far it has come by then. Stores go on with what they were asked for.
+    /// Requests splits until a region starts at each of `keys`, and returns the progress made.
+    /// Retries up to `retries` times, or for about 30 seconds if `retries` is 0. Splits that have
+    /// started continue after this returns.
     async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<Splitting, Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().filter(|key| !key.is_empty()).collect();
         let (mut interval, longest) = LOOK_INTERVAL;
@@ -163,7 +166,7 @@ impl PdService {
     }
 }
 
-/// Looks which of the keys begin a region, and has the others' regions split.
+/// Checks which keys already start a region, and creates split operators for the remaining keys.
 fn begin_splits(
     scheduler: &mut Scheduler,
     keys: &BTreeSet<Bytes>,
@@ -184,7 +187,7 @@ fn begin_splits(
     }
     for (region, mut keys) in wanted {
         keys.truncate(SPLIT_REGIONS_MAX as usize);
-        // Refused while something else is done to the region: it is asked for again at the next look.
+        // This fails while the region has another operator. The next attempt retries it.
         let _ = scheduler.add_operator(region, Change::Split { keys });
     }
     Ok(scheduler::Answer { value: found, after: LogPosition::default() })

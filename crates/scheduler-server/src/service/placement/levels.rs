@@ -1,4 +1,4 @@
-//! The cluster's feature level, for operators.
+//! RPCs with which operators read and raise the cluster's feature level.
 
 use proto::internal;
 use tonic::Status;

@@ -1,5 +1,5 @@
-//! `tinykv.internal.Placement`: what our own stores and clients ask beyond PD's calls. What is longer than a question and its
-//! answer lies beside: `registration.rs`, `levels.rs`.
+//! The `tinykv.internal.Placement` service, which has the calls that tinykv's own stores and
+//! clients need in addition to PD's. The longer handlers are in `registration.rs` and `levels.rs`.
 
 mod levels;
 mod registration;
@@ -16,7 +16,7 @@ use types::{ApiMode, FeatureLevel, StoreId};
 use super::pd::{PdService, status};
 use crate::members::Own;
 
-/// The service of a scheduler.
+/// Implements `tinykv.internal.Placement`.
 #[derive(Clone, Debug)]
 pub(crate) struct PlacementService {
     pub(super) scheduler: SchedulerHandle,
@@ -30,7 +30,7 @@ impl PlacementService {
     }
 }
 
-/// The API mode in a request.
+/// Decodes the API mode in a request, rejecting unknown values.
 pub(super) fn known_api_mode(mode: i32) -> Result<ApiMode, Status> {
     let unknown = || Status::invalid_argument(format!("unknown API mode {mode}"));
     convert::api_mode(mode).ok_or_else(unknown)
@@ -48,11 +48,12 @@ impl Placement for PlacementService {
         let state = self.scheduler.run(|scheduler, _| {
             let (key_mode, level) = match scheduler.key_mode() {
                 Ok(key_mode) => (key_mode.value, scheduler.level()),
-                // Before the first store there is nothing to latch.
+                // The key mode cannot be pinned before the first store has registered.
                 Err(Error::NotBootstrapped) => (None, FeatureLevel::FIRST),
                 Err(error) => return Err(error),
             };
-            // The key mode and the level rest on the same position of the log as the API mode.
+            // The key mode and the feature level are durable at the same log position as the API
+            // mode.
             let scheduler::Answer { value: api_mode, after } = scheduler.api_mode_answer();
             let value = (api_mode, scheduler.is_api_mode_open(), key_mode, level);
             Ok(scheduler::Answer { value, after })
@@ -85,7 +86,7 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
         let Some(wanted) = convert::key_mode(request.wanted) else {
-            return Err(Status::invalid_argument("the wanted key mode is missing"));
+            return Err(Status::invalid_argument("invalid request: the key mode is missing"));
         };
         let decided = self
             .scheduler

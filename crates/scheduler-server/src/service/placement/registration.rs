@@ -1,5 +1,7 @@
-//! The scheduler's side of a store's place in the cluster. Before a store gets it, it is called back at the address that it
-//! gives, and at the one where it was: what comes of that is judged in the core ([`scheduler::Joining`]).
+//! The scheduler's side of store registration.
+//!
+//! Before registering a store, the scheduler probes both the address that the store advertises and
+//! its previous address. The core then decides based on the results (see [`scheduler::Joining`]).
 
 use client::dial;
 use proto::internal::{self, WhoIsThereRequest, presence_client::PresenceClient};
@@ -13,7 +15,7 @@ use types::{FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
 use super::{PlacementService, known_api_mode};
 use crate::service::pd::{check_address, status};
 
-/// What the address of a store begins with that has no socket.
+/// The address prefix of embedded stores, which have no socket.
 const EMBEDDED: &str = "embedded-store-";
 
 impl PlacementService {
@@ -23,11 +25,12 @@ impl PlacementService {
     ) -> Result<internal::JoinResponse, Status> {
         self.pd.check_cluster(request.cluster_id)?;
         let Some(store) = request.store else {
-            return Err(Status::invalid_argument("the store is missing"));
+            return Err(Status::invalid_argument("invalid join request: the store is missing"));
         };
         check_address(&store)?;
         if let Some(request) = request.api_mode.map(known_api_mode).transpose()? {
-            // The store has asked before, but a reservation of v1 does not survive a change of leader.
+            // The store has already requested its mode, but a reservation of v1 does not survive a
+            // leader change.
             let cluster = self.own.choose_api_mode(request).await.map_err(status)?;
             if cluster != request {
                 return Err(status(Error::ApiModeMismatch { cluster, request }));
@@ -37,7 +40,7 @@ impl PlacementService {
         let found = self.call_back(store.id, &store.address, request.start).await?;
         if let There::Nobody(why) = &found.there {
             let (store, address) = (store.id, &store.address);
-            tracing::warn!(%store, address, why, "a store does not answer at its address");
+            tracing::warn!(%store, address, why, "store is unreachable at its advertised address");
         }
         let joining = Joining {
             store,
@@ -71,7 +74,8 @@ impl PlacementService {
         Ok(internal::StayResponse { feature_level: level.0 })
     }
 
-    /// Finds out who answers where a store says that it is, and where it was.
+    /// Probes the store's advertised address and its previous address to find out which process is
+    /// listening on each.
     async fn call_back(&self, id: StoreId, address: &str, start: u64) -> Result<Found, Status> {
         if address.starts_with(EMBEDDED) {
             return Ok(Found { there: There::Itself, runs_elsewhere: false });
@@ -92,7 +96,7 @@ impl PlacementService {
         let cluster_id = self.pd.cluster_id().0;
         let there = match there {
             Ok(found) if found.cluster_id != cluster_id => {
-                There::Nobody("a store of another cluster answers there".to_owned())
+                There::Nobody("the address belongs to a store of another cluster".to_owned())
             }
             Ok(found) if found.store_id == id.0 && found.start == start => There::Itself,
             Ok(found) => There::Other(StoreId(found.store_id)),
@@ -105,10 +109,10 @@ impl PlacementService {
     }
 }
 
-/// Asks who answers at an address.
+/// Asks the store at `address` for its identity.
 ///
 /// # Errors
-/// Why nobody says who he is.
+/// Returns the reason if no store responds at that address.
 async fn who_is_at(
     address: &str,
     security: &Security,
@@ -122,6 +126,6 @@ async fn who_is_at(
     };
     match timeout(STORE_CALLBACK_TIMEOUT, asked).await {
         Ok(answer) => answer,
-        Err(_) => Err(format!("no answer for {STORE_CALLBACK_TIMEOUT:?}")),
+        Err(_) => Err(format!("timed out after {STORE_CALLBACK_TIMEOUT:?}")),
     }
 }
