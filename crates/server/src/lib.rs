@@ -1,10 +1,11 @@
-//! Starts and stops one process of a cluster: a scheduler, a store, or both.
+//! Starts and stops one process of a cluster, which runs a scheduler, a store or both.
 //!
-//! [`Server::start`] binds the sockets first, so that a taken port fails early. It then opens the scheduler's state and the
-//! store's engine, registers the store, and starts the services. A store waits for a scheduler that is unreachable.
+//! [`Server::start`] binds the sockets first, so that a port conflict fails early. It then opens
+//! the scheduler's state and the store's engine, registers the store, and starts the services. If
+//! the scheduler is unreachable, the store waits for it.
 //!
-//! [`Server::shutdown`] transfers leadership to other stores, rejects new requests and waits for those in flight. It then
-//! flushes the store and stops the scheduler last.
+//! [`Server::shutdown`] transfers leadership to other stores, rejects new requests and waits for
+//! those in flight. It then flushes the store and stops the scheduler last.
 #![forbid(unsafe_code)]
 
 mod server;

@@ -1,4 +1,4 @@
-//! One process of a cluster: a scheduler, a store, or both. Starts, reports, stops.
+//! The lifecycle of a server process, which runs a scheduler, a store or both.
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,79 +21,86 @@ use tls::Security;
 use tokio::task::JoinSet;
 use types::{ClusterId, Code, StoreId};
 
-/// Where a started process listens.
+/// The cluster ID and listening addresses of a started server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ready {
-    /// The cluster that it is part of.
+    /// The ID of the cluster that the server belongs to.
     pub cluster_id: ClusterId,
-    /// The scheduler's port: gRPC and HTTP.
+    /// The first scheduler's address, which serves both gRPC and HTTP.
     pub scheduler: Option<SocketAddr>,
-    /// Those of all schedulers of this process.
+    /// The addresses of all schedulers in this process.
     pub schedulers: Vec<SocketAddr>,
-    /// The stores' ports: gRPC.
+    /// The gRPC addresses that the stores listen on.
     pub stores: Vec<SocketAddr>,
-    /// What others dial to reach the stores.
+    /// The addresses that the stores advertise.
     pub store_addresses: Vec<String>,
-    /// The stores' status ports: HTTP.
+    /// The HTTP status addresses of the stores.
     pub statuses: Vec<SocketAddr>,
 }
 
 impl Ready {
-    /// The port of the first store.
+    /// Returns the gRPC address of the first store.
     pub fn store(&self) -> Option<SocketAddr> {
         self.stores.first().copied()
     }
 
-    /// The status port of the first store.
+    /// Returns the status address of the first store.
     pub fn status(&self) -> Option<SocketAddr> {
         self.statuses.first().copied()
     }
 }
 
-/// Refuses a data directory that is a file or lies below one, which would look like a failing disk later.
+/// Rejects a data directory path that is a file or is nested under a file. Without this check, the
+/// mistake would later look like a disk failure.
 fn check_data_dir(config: &Config) -> Result<(), StartError> {
     let existing = config.node.data_dir.ancestors().find(|path| path.exists());
     match existing.filter(|path| !path.is_dir() && !config.keeps_nothing()) {
         Some(file) => {
-            let message = format!("node.data-dir needs a folder, and {} is a file", file.display());
+            let message = format!("node.data-dir must be a directory, but {} is a file", file.display());
             Err(StartError::new(Code::InvalidSetting, message).with_remedy(
-                "name a folder with --data; a configuration file goes with --config-file",
+                "pass a directory to --data; use --config-file for a configuration file",
             ))
         }
         None => Ok(()),
     }
 }
 
-/// A running process. Dropping it stops it at once; [`Server::shutdown`] stops it gracefully.
+/// A running server. Dropping it stops it immediately, while [`Server::shutdown`] stops it
+/// gracefully.
 #[derive(Debug)]
 pub struct Server {
     ready: Ready,
     process: Process,
-    /// Everything that serves, in no particular order.
+    /// All listener and background tasks, in no particular order.
     tasks: JoinSet<()>,
-    /// Reloads certificates and warns about them, until it is dropped.
+    /// The task that reloads certificates and logs warnings about them. It runs until it is
+    /// dropped.
     monitor: JoinSet<()>,
     schedulers: Vec<SchedulerNode>,
     stores: Vec<StoreNode>,
 }
 
 impl Server {
-    /// Starts the parts that `roles` names, on the caller's tokio runtime. Stores whose scheduler is elsewhere, and does not
-    /// answer, wait for it as long as it takes; dropping the future ends that.
+    /// Starts the components selected by `roles` on the caller's tokio runtime. If the scheduler is
+    /// remote and unreachable, the stores wait for it indefinitely. Drop the future to cancel the
+    /// wait.
+    ///
+    /// This future and that of [`Server::shutdown`] are boxed, so that each calling crate does not
+    /// compile the store's startup code again.
     ///
     /// # Errors
-    /// A taken port, a data directory that is locked, damaged, of a newer format or of something else, a setting that
-    /// contradicts what the cluster was created with. Nothing runs then.
-    ///
-    /// The future is boxed, here and in [`Server::shutdown`]: whoever awaits it would compile the start of a store again.
+    /// Fails if a port is in use, or if a setting conflicts with the one that the cluster was
+    /// created with. Also fails if the data directory is locked, is corrupt, has a newer format or
+    /// belongs to something else. Nothing is left running after a failure.
     pub fn start(config: Config, roles: Roles) -> BoxFuture<'static, Result<Server, StartError>> {
         Server::start_with(config, roles, ApiModeSource::Setting)
     }
 
-    /// Like [`Server::start`], but `api_source` says whether `storage.api` is required or only a default.
+    /// Like [`Server::start`], but `api_source` specifies whether `storage.api` is mandatory or
+    /// only a default.
     ///
     /// # Errors
-    /// The same as [`Server::start`].
+    /// Fails in the same cases as [`Server::start`].
     pub fn start_with(
         config: Config,
         roles: Roles,
@@ -103,7 +110,8 @@ impl Server {
             check_data_dir(&config)?;
             let config = Arc::new(config);
             let access = Access::open(&config.security, config.storage.api)?;
-            // Started first, so that a store also warns while it waits for the scheduler.
+            // Start the monitor first, so that a store logs certificate warnings even while it
+            // waits for the scheduler.
             let mut monitor = JoinSet::new();
             monitor.spawn(certificates::monitor(access.security.clone()));
             let has_tls = access.security.has_tls();
@@ -181,36 +189,39 @@ impl Server {
         Ok(Server { ready, process, tasks, monitor: JoinSet::new(), schedulers, stores })
     }
 
-    /// Where it listens.
+    /// Returns the cluster ID and the listening addresses.
     pub fn ready(&self) -> Ready {
         self.ready.clone()
     }
 
-    /// How it speaks with others: whoever dials it from here does so with its certificate.
+    /// Returns the server's TLS settings. In-process clients use them to connect with the server's
+    /// own certificate.
     pub fn security(&self) -> &Security {
         &self.process.access.security
     }
 
-    /// The first store's data, for callers in the same process.
+    /// Returns the first store's storage, for in-process callers.
     pub fn storage(&self) -> Option<&Storage> {
         self.stores.first().map(StoreNode::storage)
     }
 
-    /// Resolves when a part has failed for good and nothing more is acknowledged; never in good times.
+    /// Resolves when a component has failed fatally and the server has stopped acknowledging
+    /// requests. Never resolves while the server is healthy.
     pub fn stopped(&self) -> impl Future<Output = StopCause> + Send + 'static {
         let mut stopped = self.process.stopped.subscribe();
         async move {
             let cause = stopped.wait_for(Option::is_some).await.map(|cause| cause.clone());
             match cause {
-                Ok(cause) => cause.expect("was waited for"),
-                // The server is gone, and with it whoever could fail.
+                Ok(cause) => cause.expect("stop cause should be set after the wait"),
+                // The server was dropped, so nothing can fail any more.
                 Err(_) => std::future::pending().await,
             }
         }
     }
 
-    /// Has others lead what is led here, for as long as `server.graceful-shutdown-timeout`. Then takes no new
-    /// requests, lets those under way end within `deadline`, makes everything durable, and stops.
+    /// Shuts down gracefully. First transfers leadership to other nodes, for up to
+    /// `server.graceful-shutdown-timeout`. Then rejects new requests, waits up to `deadline` for
+    /// those in flight, persists all state and stops.
     pub fn shutdown(self, deadline: Duration) -> BoxFuture<'static, ()> {
         Box::pin(self.stop_parts(deadline))
     }
@@ -220,7 +231,8 @@ impl Server {
             self.stores.iter().map(|store| store.storage().ident().store_id).collect();
         let handed_over = self.stores.iter().map(|store| store.hand_over(stopping.clone()));
         futures_util::future::join_all(handed_over).await;
-        // Several of one process stop together.
+        // Several schedulers in one process stop together, so transferring leadership between them
+        // would be pointless.
         if let [scheduler] = &self.schedulers[..] {
             scheduler.hand_over().await;
         }
@@ -232,14 +244,15 @@ impl Server {
             while self.tasks.join_next().await.is_some() {}
         });
         if drained.await.is_err() {
-            tracing::warn!(?deadline, "requests were still under way at the deadline");
+            tracing::warn!(?deadline, "requests still in flight at the shutdown deadline");
         }
         self.process.phase.send_replace(Phase::Stopped);
         self.tasks.shutdown().await;
         let stores = std::mem::take(&mut self.stores);
         let schedulers = std::mem::take(&mut self.schedulers);
         let aside = self.process.aside.clone();
-        // All join threads; those of stores and schedulers may sit in a sync.
+        // These calls block because they join threads. Store and scheduler threads may be in the
+        // middle of an fsync.
         let stopped = tokio::task::spawn_blocking(move || {
             aside.stop();
             for store in stores {
@@ -248,7 +261,7 @@ impl Server {
             schedulers.into_iter().for_each(SchedulerNode::stop);
         });
         if let Err(error) = stopped.await {
-            tracing::error!(%error, "a part did not stop cleanly");
+            tracing::error!(%error, "component did not stop cleanly");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The first store of an empty cluster chooses the API mode if no scheduler was given one.
+//! Tests that the first store of an empty cluster chooses the API mode, unless a scheduler is
+//! configured with one.
 
 use client::{Client, KeyLayout, Options};
 use engine::data_dir;
@@ -9,7 +10,7 @@ use types::{ApiMode, Code};
 
 use crate::moves::{SCHEDULER, STORE, Site, settled, stop};
 
-/// Starts a node with `api` as its `storage.api`, or without that setting.
+/// Starts a node with `storage.api` set to `api`, or unset if `api` is `None`.
 async fn start(
     mut config: Config,
     roles: Roles,
@@ -20,7 +21,7 @@ async fn start(
     Server::start_with(config, roles, source).await
 }
 
-/// Starts one scheduler for each of `modes`, on machines 1, 2 and so on.
+/// Starts one scheduler per entry in `modes`, on hosts 1, 2 and so on.
 async fn schedulers(site: &Site, modes: &[Option<ApiMode>]) -> Vec<Server> {
     let hosts = &[1, 2, 3][..modes.len()];
     let started = hosts.iter().zip(modes).map(|(&host, &api)| {
@@ -61,7 +62,7 @@ async fn the_first_store_decides_and_restarts_keep_its_choice() {
         let other = if api == ApiMode::V2 { ApiMode::V1 } else { ApiMode::V2 };
         let rejected = store(&site, 12, Some(other)).await.unwrap_err();
         assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
-        // The advice works, with the same data directory.
+        // Following the remedy works without clearing the data directory.
         assert!(rejected.remedy().contains("remove storage.api"), "{}", rejected.remedy());
         let second = store(&site, 12, None).await.unwrap();
         assert_eq!([mode_of(&first), mode_of(&second)], [api; 2]);
@@ -119,7 +120,7 @@ async fn of_two_first_stores_with_different_modes_one_joins() {
     let started =
         tokio::join!(store(&site, 11, Some(ApiMode::V1)), store(&site, 12, Some(ApiMode::V2)));
     let ((Ok(joined), Err(rejected)) | (Err(rejected), Ok(joined))) = started else {
-        panic!("not exactly one store has joined");
+        panic!("expected exactly one store to join");
     };
     assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
     assert_eq!(client(&site).await.cluster_state().await.unwrap().api_mode, mode_of(&joined));

@@ -1,4 +1,5 @@
-//! What one client does on its connection ends neither that nor anybody else's requests.
+//! Tests that heavy or unusual client traffic neither closes the connection nor disrupts other
+//! requests.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +31,7 @@ use types::{ApiMode, Bytes, limits, typed::ByteSize};
 
 use crate::common::{cluster, cluster_with, context, dial, tikv};
 
-/// A frame of HTTP/2.
+/// Encodes an HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
@@ -48,9 +49,9 @@ async fn many_calls_that_are_given_up_at_once_leave_their_connection_to_the_othe
     let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     sent.extend(frame(SETTINGS, 0, 0, &[]));
     for call in 0..500 {
-        // POST, http and /, by their places in the static table; the headers end here.
+        // HPACK static table indexes for POST, http and /. Flag 4 is END_HEADERS.
         sent.extend(frame(HEADERS, 4, 2 * call + 1, &[0x83, 0x86, 0x84]));
-        // CANCEL.
+        // Error code 8 is CANCEL.
         sent.extend(frame(RST_STREAM, 0, 2 * call + 1, &[0, 0, 0, 8]));
     }
     sent.extend(frame(PING, 0, 0, b"are you?"));
@@ -155,7 +156,7 @@ async fn clients_are_told_how_the_store_is() {
         request_ids: vec![id],
         ..Default::default()
     };
-    // The first answer says it, whatever it is about.
+    // The first response on a stream carries health feedback, whatever the request was.
     let requests =
         [batch(1, Cmd::Empty(Default::default())), batch(2, Cmd::GetHealthFeedback(asked))];
     let mut answers =
@@ -177,7 +178,7 @@ async fn clients_are_told_how_the_store_is() {
 #[tokio::test]
 async fn a_large_request_waits_until_another_one_has_left_and_others_do_not() {
     const LARGE: usize = 7 << 20;
-    // Of 7 MiB for requests.
+    // This memory limit leaves a request quota of 7 MiB.
     let server = cluster_with(ApiMode::V1, |config| config.memory.limit = ByteSize::mib(256)).await;
     let context = context(&server, b"k").await;
     let put = |bytes: usize| RawPutRequest {
@@ -187,7 +188,8 @@ async fn a_large_request_waits_until_another_one_has_left_and_others_do_not() {
         ..RawPutRequest::default()
     };
 
-    // One that stops in the middle, further on than it gets without being read.
+    // Send a large request that stalls midway. It sends more than flow control allows unread, so
+    // the server must have started reading it.
     let (tell, is_read) = oneshot::channel();
     let prefix = [&[0][..], &u32::try_from(LARGE).unwrap().to_be_bytes()].concat();
     let pieces = std::iter::once(prefix).chain(std::iter::repeat_n(vec![0; 64 << 10], 5 << 4));
@@ -210,7 +212,7 @@ async fn a_large_request_waits_until_another_one_has_left_and_others_do_not() {
     let (left, mut client, large) = (Arc::clone(&has_left), tikv(&server).await, put(LARGE));
     let waits = tokio::spawn(async move {
         let answer = client.raw_put(large).await.unwrap().into_inner();
-        assert!(left.load(Ordering::SeqCst), "there was no room before");
+        assert!(left.load(Ordering::SeqCst), "large request should wait until the quota is released");
         answer
     });
     let mut client = tikv(&server).await;
@@ -222,7 +224,7 @@ async fn a_large_request_waits_until_another_one_has_left_and_others_do_not() {
     halted.abort();
     assert_eq!(waits.await.unwrap(), RawPutResponse::default());
 
-    // Many of one connection wait for each other, and not for ever.
+    // Concurrent requests on one connection queue for the quota without deadlocking.
     let puts = (0..32).map(|_| {
         let (mut client, put) = (client.clone(), put(1 << 20));
         async move { client.raw_put(put).await.unwrap().into_inner().region_error }

@@ -1,5 +1,5 @@
-//! Requests to the coprocessor over the wire: what a plan sees, and what comes in place of rows. What plans compute is tested in
-//! crate `coprocessor`.
+//! End-to-end tests of coprocessor requests: which rows a plan sees, and which errors it returns.
+//! Plan evaluation is tested in the `coprocessor` crate.
 
 use prost::Message as _;
 use proto::{
@@ -25,18 +25,18 @@ use crate::{
 
 const TABLE: i64 = 7;
 
-/// The key of a row.
+/// Returns the key of the row with the given handle.
 fn row(handle: i64) -> Bytes {
     let number = |number: i64| (number ^ i64::MIN).to_be_bytes();
     [b"t", &number(TABLE)[..], b"_r", &number(handle)[..]].concat().into()
 }
 
-/// The rows from one handle up to but without another.
+/// Returns the key range for the handles `from..to`.
 fn rows(from: i64, to: i64) -> KeyRange {
     KeyRange { start: row(from), end: row(to) }
 }
 
-/// The column of the handles.
+/// Returns the definition of the handle column.
 fn handle() -> ColumnInfo {
     const LONGLONG: i32 = 8;
     ColumnInfo {
@@ -47,14 +47,14 @@ fn handle() -> ColumnInfo {
     }
 }
 
-/// Statistics of the handles.
+/// Returns an encoded analyze request for the handle column.
 fn statistics() -> Bytes {
     let columns = AnalyzeColumnsReq { columns_info: vec![handle()], ..Default::default() };
     let tp = Some(AnalyzeType::TypeColumn.into());
     AnalyzeReq { tp, col_req: Some(columns), ..Default::default() }.encode_to_vec().into()
 }
 
-/// The handles of a table's rows.
+/// Returns an encoded table scan plan that outputs the row handles.
 fn plan() -> Bytes {
     let scan = TableScan { table_id: Some(TABLE), columns: vec![handle()], desc: None };
     let executor = Executor {
@@ -67,7 +67,7 @@ fn plan() -> Bytes {
     plan.encode_to_vec().into()
 }
 
-/// The handles in an answer that has nothing else.
+/// Decodes the row handles in a response, asserting that it has no error.
 fn handles(response: &Response) -> Vec<i64> {
     assert_eq!(
         (&response.region_error, &response.locked, &response.other_error[..]),
@@ -80,7 +80,7 @@ fn handles(response: &Response) -> Vec<i64> {
     let mut rest = &data.split_off(0)[..];
     let mut handles = Vec::new();
     while let Some((flag, number)) = rest.split_first() {
-        assert_eq!(*flag, 8, "a signed number");
+        assert_eq!(*flag, 8, "expected the signed varint flag");
         rest = number;
         let zigzag = prost::encoding::decode_varint(&mut rest).unwrap();
         handles.push((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64));
@@ -88,16 +88,16 @@ fn handles(response: &Response) -> Vec<i64> {
     handles
 }
 
-/// A table in a cluster.
+/// A test table in a running cluster.
 struct Table {
     server: Server,
     txn: Txn,
-    /// What its keys have in front.
+    /// The keyspace prefix of the table's keys.
     keyspace: &'static [u8],
 }
 
 impl Table {
-    /// One with rows of these handles, committed at 11.
+    /// Creates a table with one row per handle, committed at timestamp 11.
     async fn with(handles: std::ops::Range<i64>, change: impl FnOnce(&mut Config)) -> Table {
         let server = cluster_with(ApiMode::V1, change).await;
         let txn = Txn::at(&server, b"t").await;
@@ -111,7 +111,7 @@ impl Table {
     }
 
     async fn prewrite(&mut self, start: u64, handles: std::ops::Range<i64>, op: Op) {
-        // A row of the second format without columns.
+        // An empty row in row format v2.
         let value = if op == Op::Put { &[128, 0, 0, 0, 0, 0][..] } else { &[] };
         let keyspace = self.keyspace;
         let whole = |handle| [keyspace, &row(handle)[..]].concat().into();
@@ -144,7 +144,7 @@ impl Table {
         self.txn.client.coprocessor(request).await.unwrap().into_inner()
     }
 
-    /// A request for more rows than anybody can wait for.
+    /// Returns a request that scans too many rows to finish during a test.
     fn endless(&self) -> Request {
         self.request(100, vec![rows(0, 1000); 100_000])
     }
@@ -167,7 +167,7 @@ async fn both_families_and_batches_give_the_rows_of_a_moment() {
     let answers = table.txn.client.batch_commands(tokio_stream::iter([batch])).await;
     let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
     let Some(Reply::Coprocessor(answer)) = &answer.responses[0].cmd else {
-        panic!("{answer:?} is another answer")
+        panic!("unexpected response: {answer:?}")
     };
     assert_eq!(handles(answer), expected);
     assert!(handles(&table.ask(table.request(10, vec![rows(-9, 9)])).await).is_empty());
@@ -197,7 +197,8 @@ async fn a_table_may_lie_in_a_keyspace() {
 #[tokio::test]
 async fn a_lock_comes_in_place_of_rows_on_ranges_and_on_points() {
     let mut table = Table::with(0..5, |_| {}).await;
-    // Who reads the newest passes a primary: that of row 2. Not so the other one.
+    // A read at the maximum timestamp skips the primary lock on row 2, but not the secondary lock
+    // on row 3.
     table.prewrite(30, 2..4, Op::Del).await;
     for (tp, data, start_ts) in
         [(103, plan(), 30), (103, plan(), u64::MAX), (104, statistics(), u64::MAX)]
@@ -205,7 +206,7 @@ async fn a_lock_comes_in_place_of_rows_on_ranges_and_on_points() {
         for range in [rows(3, 9), rows(3, 4)] {
             let request = table.request(start_ts, vec![range]);
             let response = table.ask(Request { tp, data: data.clone(), ..request }).await;
-            let lock = response.locked.expect("has not been passed over");
+            let lock = response.locked.expect("read should be blocked by the lock");
             assert_eq!((lock.key, lock.primary_lock, lock.lock_version), (row(3), row(2), 30));
             assert_eq!((response.data, response.other_error), (Bytes::new(), String::new()));
         }
@@ -228,7 +229,7 @@ async fn who_comes_to_the_wrong_region_hears_where_the_rows_are_and_ranges_end_w
     let answer = table.txn.client.split_region(split).await.unwrap().into_inner();
     let all = vec![rows(0, 9)];
     let stale = table.ask(table.request(20, all.clone())).await;
-    let error = stale.region_error.expect("the region has changed").epoch_not_match.unwrap();
+    let error = stale.region_error.expect("stale epoch should cause a region error").epoch_not_match.unwrap();
     assert_eq!(error.current_regions.len(), 2);
     assert_eq!(error.current_regions[1].start_key, key::encode(&row(3)));
     assert_eq!(stale.data, Bytes::new());
@@ -283,7 +284,7 @@ async fn a_request_ends_when_its_time_is_over_and_when_its_client_has_gone() {
     let asked = tokio::spawn(async move { client.coprocessor(request).await });
     let running = "tikv_unified_read_pool_running_tasks";
     while metric(&table.server, running).await == 0.0 {}
-    // Others are served meanwhile.
+    // Other requests are still served while the long one runs.
     assert_eq!(handles(&table.ask(table.request(20, vec![rows(0, 2)])).await), [0, 1]);
     asked.abort();
     while metric(&table.server, running).await != 0.0 {}

@@ -1,5 +1,5 @@
-//! Clusters whose connections are encrypted: who comes in and who does not, how a cluster moves there, and how certificates are
-//! renewed. Who may do what is in `rights.rs`.
+//! Tests of TLS: client authentication, migration from plaintext, and certificate rotation.
+//! Authorization is tested in `authorization.rs`.
 
 use std::{net::SocketAddr, ops::Range, path::Path, time::Duration};
 
@@ -17,12 +17,12 @@ use types::{ApiMode, Code, KeyRange, PeerRole};
 
 use crate::common::{dial, http};
 
-/// A test that waits longer than this hangs.
+/// A test that waits longer than this is considered hung.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// An authority, and a certificate for a node on this machine.
+/// A temporary CA, along with a node certificate for localhost.
 pub(crate) struct Authority(TempDir);
 
 impl Authority {
@@ -38,7 +38,7 @@ impl Authority {
         self.0.path()
     }
 
-    /// The files of whoever has this name now.
+    /// Issues a certificate for `name`, replacing any previous one, and returns its files.
     pub(crate) fn issue(
         &self,
         name: &str,
@@ -75,12 +75,13 @@ pub(crate) fn config() -> Config {
 
 async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Result<Client> {
     let security = files.map(|files| Security::open(files).unwrap()).unwrap_or_default();
-    // A client that goes on with a connection that it has does not want others.
+    // Use a single connection, so that the client keeps reusing it instead of opening new ones.
     let options = Options { connections_per_store: 1, ..Options::default() };
     Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security).await
 }
 
-/// Waits until a region has so many replicas that vote: then their stores have spoken with each other in both directions.
+/// Waits until every region has `replicas` voters, which shows that the stores can communicate in
+/// both directions.
 async fn until_replicated(client: &Client, replicas: usize) {
     let replicated = async {
         loop {
@@ -95,7 +96,7 @@ async fn until_replicated(client: &Client, replicas: usize) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, replicated).await.expect("replicas come about");
+    tokio::time::timeout(PATIENCE, replicated).await.expect("regions should become fully replicated");
 }
 
 pub(crate) async fn works(client: &Client, key: &'static str) {
@@ -121,7 +122,7 @@ async fn an_encrypted_cluster_serves_those_who_show_its_certificates() {
     until_replicated(&client, 3).await;
     works(&client, "a").await;
 
-    // HTTP on both ports; and who asks by TLS is told to come by TLS.
+    // Both ports serve HTTPS, and a TLS client gets https:// member URLs.
     let ready = server.ready();
     let get = async |address: Option<SocketAddr>, path: &str| {
         let (address, what) = (address.unwrap().to_string(), format!("GET {path}"));
@@ -169,19 +170,20 @@ async fn who_has_no_certificate_of_the_authority_is_refused_and_hears_why() {
         assert!(error.to_string().starts_with(&expected), "{error}");
         assert_eq!(error.code(), code);
     }
-    // People with a browser or curl.
+    // A plaintext request from a browser or curl gets an explanatory error.
     let ready = server.ready();
     for port in [ready.scheduler, ready.status()] {
         let (status, body) = http(port, "GET", "/metrics", "").await;
         assert_eq!(status, 400);
         assert!(body.contains("takes TLS only") && body.contains("https://"), "{body}");
     }
-    // Such a connection is not kept: whoever speaks both comes by TLS next time.
+    // The server closes the plaintext connection, so that a client that supports both reconnects
+    // with TLS.
     let mut stream = TcpStream::connect(ready.scheduler.unwrap()).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
     let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer));
-    ended.await.expect("it ends").unwrap();
+    ended.await.expect("server should close the connection").unwrap();
 }
 
 #[tokio::test]
@@ -206,7 +208,7 @@ async fn a_cluster_moves_to_tls_while_old_nodes_and_clients_know_none() {
     assert!(by_tls.members().await.unwrap()[0].client_urls[0].starts_with("https://"));
     assert!(plain.members().await.unwrap()[0].client_urls[0].starts_with("http://"));
 
-    // A PD client that knows no TLS goes on, too.
+    // A PD client without TLS also keeps working.
     let mut pd = PdClient::new(dial(server.ready().scheduler).await);
     let members = pd.get_members(pdpb::GetMembersRequest::default()).await.unwrap().into_inner();
     assert!(members.leader.unwrap().client_urls[0].starts_with("http://"));
@@ -229,8 +231,8 @@ async fn certificates_and_their_authority_are_renewed_while_nodes_run() {
     };
     assert!(!comes_in(&after).await);
 
-    // First the new authority beside the old one, then certificates of the new one, then it alone: each step is seen before the
-    // next one.
+    // Rotate in three steps: trust both CAs, switch to certificates from the new CA, then drop the
+    // old CA. Wait for each step to take effect before the next.
     let read = |authority: &Authority, file| std::fs::read(authority.dir().join(file)).unwrap();
     let put = |file, bytes: Vec<u8>| {
         let (path, temporary) = (old.dir().join(file), old.dir().join("new"));
@@ -239,17 +241,17 @@ async fn certificates_and_their_authority_are_renewed_while_nodes_run() {
     };
     put("ca.pem", [read(&old, "ca.pem"), read(&new, "ca.pem")].concat());
     let seen = async { while !comes_in(&after).await {} };
-    tokio::time::timeout(PATIENCE, seen).await.expect("the new authority is taken");
+    tokio::time::timeout(PATIENCE, seen).await.expect("server should accept the new CA");
     for file in ["node.pem", "node-key.pem"] {
         put(file, read(&new, file));
     }
     let seen = async { while connect(&server, Some(after.clone())).await.is_err() {} };
-    tokio::time::timeout(PATIENCE, seen).await.expect("the node shows its new certificate");
+    tokio::time::timeout(PATIENCE, seen).await.expect("server should present its new certificate");
     put("ca.pem", read(&new, "ca.pem"));
     let seen = async { while comes_in(&before).await {} };
-    tokio::time::timeout(PATIENCE, seen).await.expect("the old authority is forgotten");
+    tokio::time::timeout(PATIENCE, seen).await.expect("server should stop trusting the old CA");
 
-    // Connections that were open go on, and another node is dialled with the new certificates.
+    // Existing connections keep working, and a new node can join with the new certificates.
     works(&open, "b").await;
     let mut second = config();
     new.protect(&mut second);
@@ -260,13 +262,14 @@ async fn certificates_and_their_authority_are_renewed_while_nodes_run() {
     works(&client, "c").await;
 }
 
-/// The value of the metric whose name and labels start with `series`.
+/// Returns the value of the metric whose name and labels start with `series`.
 async fn metric(security: &Security, port: SocketAddr, series: &str) -> Option<f64> {
     let text = ask(security, &port.to_string(), "GET /metrics", "", PATIENCE).await.unwrap().body;
     text.lines().find(|line| line.starts_with(series))?.rsplit(' ').next()?.parse().ok()
 }
 
-/// Starts a store that has to wait for its scheduler. Returns its task, and the reason that its status port gives.
+/// Starts a store that has to wait for its scheduler. Returns the startup task and the reason
+/// reported on the status port.
 async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, String) {
     let security = config.security.open().unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -276,7 +279,7 @@ async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, 
     let start = Server::start(config, Roles { scheduler: false, store: true });
     let store = tokio::spawn(async { start.await.unwrap() });
     loop {
-        assert!(!store.is_finished(), "the store did not wait");
+        assert!(!store.is_finished(), "store should wait for the scheduler");
         match ask(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await {
             Ok(response) if response.body.contains("is starting") => return (store, response.body),
             _ => tokio::task::yield_now().await,
@@ -284,7 +287,8 @@ async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, 
     }
 }
 
-/// Starts a scheduler with the certificate `files`. Returns it, and the settings for a store that joins it.
+/// Starts a scheduler with the certificate in `files`. Returns it along with the configuration for
+/// a store that joins it.
 async fn scheduler_with(authority: &Authority, files: CertificateFiles) -> (Server, Config) {
     let mut store = config();
     authority.protect(&mut store);
@@ -344,7 +348,7 @@ async fn the_time_of_the_last_backup_survives_a_change_of_leader() {
     let files = authority.issue("app", Purpose::Client, today());
     let client = connect(&server, Some(files)).await.unwrap();
     let (security, ports) = (server.security(), server.ready().schedulers);
-    // The leader's port and its value of the metric.
+    // Returns the leader's address and its last-backup metric.
     let leader = async || loop {
         for &port in &ports {
             let leads = metric(security, port, "tinykv_scheduler_is_leader{").await.unwrap() == 1.0;
@@ -356,7 +360,7 @@ async fn the_time_of_the_last_backup_survives_a_change_of_leader() {
 
     let at = client.timestamp().await.unwrap();
     assert!(client.txn().hold_versions("tinykv-backup-a", at, DAY).await.unwrap());
-    assert_eq!(leader().await.1, 0.0, "a backup that only started does not count");
+    assert_eq!(leader().await.1, 0.0, "an unfinished backup should not update the metric");
     let before = RealClock::new().wall().as_secs() as f64;
     client.txn().report_backup(at).await.unwrap();
     // This also purges expired service safe points.
@@ -365,13 +369,13 @@ async fn the_time_of_the_last_backup_survives_a_change_of_leader() {
     assert!(before <= reported, "{reported}");
     let address = first.to_string();
     let barriers = ask(security, &address, "GET /pd/api/v1/gc/safepoint", "", PATIENCE).await;
-    assert!(!barriers.unwrap().body.contains("backup"), "the report holds nothing back");
+    assert!(!barriers.unwrap().body.contains("backup"), "the backup report should not leave a service safe point");
 
     let handed_over = async {
         loop {
             match leader().await {
                 (port, last) if port != first => return last,
-                // This fails until the other members have caught up.
+                // Resigning fails until the other members have caught up.
                 _ => drop(
                     ask(security, &address, "POST /pd/api/v1/leader/resign", "", PATIENCE).await,
                 ),

@@ -1,10 +1,11 @@
-//! Calls that a store passes on to another one, for clients that do not reach that.
+//! Tests request forwarding between stores, which clients use when they cannot reach the target
+//! store directly.
 
 use proto::{
     kvrpcpb::{RawGetRequest, RawPutRequest},
     tikvpb::{
         BatchCommandsRequest,
-        batch_commands_request::{Request as One, request::Cmd as Command},
+        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
         batch_commands_response::response::Cmd as Reply,
         tikv_client::TikvClient,
     },
@@ -24,7 +25,7 @@ fn for_store<T>(address: &str, message: T) -> Request<T> {
 async fn a_store_passes_calls_and_streams_on_to_the_one_that_is_named() {
     let server = cluster_with(ApiMode::V1, |config| {
         config.node.stores = 2;
-        // The first store leads, and goes on leading.
+        // Keep the leader on the first store.
         config.schedule.leader_schedule_limit = 0;
     })
     .await;
@@ -46,7 +47,7 @@ async fn a_store_passes_calls_and_streams_on_to_the_one_that_is_named() {
     let get = RawGetRequest { context, key: "k".into(), ..Default::default() };
     let batch = BatchCommandsRequest {
         request_ids: vec![1],
-        requests: vec![One { cmd: Some(Command::RawGet(get.clone())) }],
+        requests: vec![BatchedRequest { cmd: Some(Command::RawGet(get.clone())) }],
         ..Default::default()
     };
     let batches = for_store(first, tokio_stream::iter([batch]));
@@ -54,7 +55,7 @@ async fn a_store_passes_calls_and_streams_on_to_the_one_that_is_named() {
     let answer = answers.message().await.unwrap().unwrap();
     assert!(matches!(&answer.responses[0].cmd, Some(Reply::RawGet(found)) if found.value == "v"));
 
-    // It is no way to anybody else: here to a socket of this test.
+    // The store does not forward to addresses outside the cluster, such as this test's own socket.
     let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = other.local_addr().unwrap().to_string();
     let refused = second.raw_get(for_store(&address, get)).await.unwrap_err();

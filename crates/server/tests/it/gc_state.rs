@@ -1,4 +1,4 @@
-//! How clients of today steer garbage collection, and what older ones see of it.
+//! Tests PD's GC state API, and its compatibility with the older safe point API.
 
 use proto::{
     etcdserverpb::{self, kv_client::KvClient},
@@ -9,7 +9,7 @@ use types::ApiMode;
 
 use crate::common::{cluster, dial, header, http, pd};
 
-/// The whole cluster, as PD's client names it.
+/// Returns the scope that PD's client uses for the whole cluster.
 fn everything() -> Option<pdpb::KeyspaceScope> {
     let keyspace = Some(pdpb::keyspace_scope::Keyspace::KeyspaceId(u32::MAX));
     Some(pdpb::KeyspaceScope { keyspace })
@@ -45,7 +45,7 @@ async fn states(server: &Server) -> Vec<pdpb::GcState> {
 }
 
 fn refused(header: Option<pdpb::ResponseHeader>) -> String {
-    header.unwrap().error.expect("is refused").message
+    header.unwrap().error.expect("request should be rejected").message
 }
 
 #[tokio::test]
@@ -93,7 +93,8 @@ async fn a_barrier_holds_both_safe_points_until_it_is_taken_away() {
 async fn older_workers_move_the_same_safe_points() {
     let server = cluster(ApiMode::V1).await;
     set_barrier(&server, "backup", 100).await;
-    // They ask how far they may go, write that down where transactions look, and collect.
+    // A legacy GC worker asks for the minimum service safe point, saves it under the etcd key that
+    // transactions check, and then advances the GC safe point.
     let wish = pdpb::UpdateServiceGcSafePointRequest {
         header: header(&server),
         service_id: "gc_worker".into(),

@@ -1,4 +1,5 @@
-//! Pessimistic locks over the wire: who waits for whom, whose turn it is, and who must not wait.
+//! End-to-end tests of pessimistic locks: lock waiting, wake-up order, timeouts and deadlock
+//! detection.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ impl Client {
         answer
     }
 
-    /// Asks for a lock in the background.
+    /// Sends a lock request in a background task.
     fn begin(
         &self,
         request: PessimisticLockRequest,
@@ -83,7 +84,7 @@ impl Client {
         assert_eq!(answer.into_inner().errors, []);
     }
 
-    /// Writes what is locked, and commits it.
+    /// Prewrites and commits `value` to the already locked key `a`.
     async fn commit(&self, (start_ts, for_update_ts, commit_ts): (u64, u64, u64), value: String) {
         let key = Bytes::from_static(b"a");
         let put = Mutation {
@@ -116,7 +117,7 @@ impl Client {
     }
 }
 
-/// Until so many requests wait in the graph of who waits for whom.
+/// Waits until the deadlock detector's wait-for graph has exactly `count` entries.
 async fn until_waiting(server: &server::Server, count: usize) {
     let mut detector = DeadlockClient::new(dial(server.ready().store()).await);
     loop {
@@ -158,7 +159,7 @@ async fn who_waits_learns_what_was_committed_or_locks_it_all_the_same() {
     let conflict = normal.await.unwrap().errors.remove(0).conflict.unwrap();
     assert_eq!(conflict.conflict_commit_ts, 40);
     assert_eq!(conflict.reason(), kvrpcpb::write_conflict::Reason::PessimisticRetry);
-    // Nobody has taken the key, and it is the next one's turn.
+    // The first waiter did not take the lock, so the second one is woken next.
     let result = forced.await.unwrap().results.remove(0);
     assert_eq!(result.r#type(), PessimisticLockKeyResultType::LockResultLockedWithConflict);
     assert_eq!((result.locked_with_conflict_ts, &result.value[..]), (40, &b"1"[..]));
@@ -173,7 +174,7 @@ async fn nobody_waits_longer_than_he_wants() {
         let request = PessimisticLockRequest { wait_timeout, ..client.request(20, 20, "a") };
         let locked = client.send(request).await.errors.remove(0).locked.unwrap();
         assert_eq!(locked.lock_version, 10);
-        // Who has waited knows that nothing became of it meanwhile.
+        // Only a request that waited reports how long the lock has been unchanged.
         assert_eq!(0 < locked.duration_to_last_update_ms, wait_timeout == 5);
     }
     until_waiting(&server, 0).await;
@@ -186,7 +187,8 @@ async fn a_wait_ends_with_the_ttl_of_the_primary_lock() {
     let request = pdpb::GetMinTsRequest { header: header(&server) };
     let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
     let at = |seconds_ago: u64| (now.physical as u64 - 1000 * seconds_ago) << 18;
-    // A request that timed out reports for how long it waited. One that ended with the TTL does not.
+    // A request that timed out reports how long it waited. A request that ended because the TTL
+    // expired reports 0.
     let waited_ms = async |start_ts, key, wait_timeout| {
         let request =
             PessimisticLockRequest { wait_timeout, ..client.request(start_ts, start_ts, key) };
@@ -214,7 +216,7 @@ async fn a_wait_ends_with_the_ttl_of_the_primary_lock() {
     // The locks expire during the wait, or have just expired.
     heart_beat(60_200).await;
     assert_eq!(waited_ms(at(0), "b", 0).await, 0);
-    // The secondary's own TTL is over, but its transaction is alive.
+    // The secondary lock's own TTL has expired, but its transaction is still alive.
     heart_beat(3_600_000).await;
     assert_ne!(waited_ms(at(0), "b", 50).await, 0);
 }
@@ -261,7 +263,7 @@ async fn the_detector_answers_other_stores_and_forgets_who_has_gone() {
     until_waiting(&server, 0).await;
 }
 
-/// Everybody adds one to the same key, under a lock.
+/// Every client increments the same key under a pessimistic lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_clients_of_one_key_all_have_their_turn() {
     const CLIENTS: u64 = 24;
@@ -281,7 +283,7 @@ async fn many_clients_of_one_key_all_have_their_turn() {
                 (request.return_values, request.is_first_lock) = (true, true);
                 let answer = client.send(request).await;
                 if let Some(error) = answer.errors.first() {
-                    // Something newer, or a wait that was too long: once more.
+                    // Retry after a write conflict or a lock wait timeout.
                     assert!(error.conflict.is_some() || error.locked.is_some(), "{error:?}");
                     continue;
                 }

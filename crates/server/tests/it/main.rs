@@ -1,6 +1,7 @@
-//! The services over the wire, against a whole cluster in the test's process.
+//! Integration tests that run a whole cluster in the test process and call its services over the
+//! network.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test says no")]
+#![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod api_mode;
 mod common;

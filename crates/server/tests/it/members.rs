@@ -1,7 +1,8 @@
-//! A scheduler of several members: how they find together, and what each of them answers. What becomes of it when one is lost
-//! is in `members_of_pd.rs`.
+//! Tests of a scheduler with several members: forming the group, and how each member handles
+//! requests. Member failures are tested in `members_of_pd.rs`.
 //!
-//! Each member has an address for itself: on 127.0.0.1 a port that is given back may be somebody else's at once.
+//! Each member has its own loopback address, because a port released on 127.0.0.1 can be taken by
+//! another process immediately.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -33,12 +34,12 @@ pub(crate) async fn start(
     Server::start(config, SCHEDULER).await
 }
 
-/// What a member says of all.
+/// Returns the member list as reported by `server`.
 pub(crate) async fn members(server: &Server) -> pdpb::GetMembersResponse {
     pd(server).await.get_members(pdpb::GetMembersRequest::default()).await.unwrap().into_inner()
 }
 
-/// Waits until each of these says the same, and that one of them leads.
+/// Waits until all `servers` report the same member list and agree that one of them is the leader.
 pub(crate) async fn agree(servers: &[&Server]) -> pdpb::GetMembersResponse {
     loop {
         let said = futures_util::future::join_all(servers.iter().map(|server| members(server)));
@@ -58,7 +59,7 @@ pub(crate) async fn agree(servers: &[&Server]) -> pdpb::GetMembersResponse {
     }
 }
 
-/// The name of one member, as another knows it.
+/// Returns the name of the member `named`, as reported by `observer`.
 pub(crate) async fn name_of(knows: &Server, named: &Server) -> String {
     let members = members(knows).await.members.into_iter();
     let mut members = members.filter(|member| member.client_urls[0] == url(named));
@@ -69,13 +70,13 @@ pub(crate) fn url(server: &Server) -> String {
     format!("http://{}", server.ready().scheduler.unwrap())
 }
 
-/// An address of a test, which no other test of this machine has.
+/// Returns a loopback address that no other test on this machine uses.
 pub(crate) fn address(test: u8, host: u8) -> String {
     let [.., high, low] = std::process::id().to_be_bytes();
     format!("127.{}.{low}.{}:2379", high | 128, 10 * test + host)
 }
 
-/// Three members, the first of which leads.
+/// Starts three members, and returns them with the leader first.
 pub(crate) async fn three(test: u8) -> [Server; 3] {
     let addr = |host| address(test, host);
     let first = start(&addr(1), |_| {}).await.unwrap();
@@ -84,11 +85,11 @@ pub(crate) async fn three(test: u8) -> [Server; 3] {
     let third = start(&addr(3), join).await.unwrap();
     let known = agree(&[&first, &second, &third]).await;
     assert_eq!(known.members.len(), 3);
-    // Without a vote nobody takes the place of the first.
+    // Wait until all members are voters, because a learner cannot replace the leader.
     let client = Scheduler::new([addr(1)], Duration::from_secs(60)).unwrap();
     while !client.introduce().await.unwrap().learners.is_empty() {}
     let mut members = [first, second, third];
-    // On a slow machine another one may have taken over.
+    // On a slow machine, leadership may have moved to another member.
     let leader = known.leader.unwrap().client_urls;
     let leader = members.iter().position(|member| url(member) == leader[0]).unwrap();
     members.swap(0, leader);

@@ -1,12 +1,13 @@
-//! PD's own tests of a scheduler with several members: the names and what is expected are PD's.
+//! Ports of PD's multi-member tests. The test names and expectations are PD's.
 //!
-//! Where ours differs: of two members one has no vote, so that tests that begin with two have three here.
+//! In tinykv, one member of a two-member group is a learner. Tests that start two members in PD
+//! therefore start three here.
 //!
-//! | PD's test without a place here | what stands for it |
+//! | PD test that is not ported | reason and replacement |
 //! |---|---|
-//! | TestUnavailableTimeAfterLeaderIsReady | it judges seconds; `chaos --losses` measures the pause |
-//! | TestPrepareCheckerWithTransferLeader | several schedulers refuse stores that are made up: `chaos --losses` drains a real one after many changes of the leader |
-//! | TestDelaySyncTimestamp, TestFallbackTSOConsistency | they hold up a disk and set a clock back inside of the server: so do the groups in virtual time, `crates/scheduler/tests/it/replicated.rs` |
+//! | TestUnavailableTimeAfterLeaderIsReady | It asserts on wall-clock time. `chaos --losses` measures the unavailability instead. |
+//! | TestPrepareCheckerWithTransferLeader | A multi-member scheduler rejects fake stores. `chaos --losses` drains a real store after many leader changes. |
+//! | TestDelaySyncTimestamp, TestFallbackTSOConsistency | They stall the disk and move the clock backwards inside the server. `crates/scheduler/tests/it/replicated.rs` does the same in virtual time. |
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,10 +25,10 @@ use crate::{
     placement::bootstrap,
 };
 
-/// How long a server may take to end.
+/// Deadline for a graceful shutdown.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Has another member lead, which is the first of them then.
+/// Makes the leader resign, and moves the new leader to the front of `servers`.
 async fn resign(servers: &mut [Server; 3]) {
     let old = url(&servers[0]);
     let path = "/pd/api/v1/leader/resign";
@@ -42,30 +43,31 @@ async fn resign(servers: &mut [Server; 3]) {
     servers.swap(0, leader);
 }
 
-/// A client that only draws timestamps.
+/// Returns a client that is only used to fetch timestamps.
 async fn client(servers: &[Server; 3]) -> Client {
     let options = Options { api_mode: Some(ApiMode::V1), ..Options::default() };
     Client::connect(servers.each_ref().map(url), options).await.unwrap()
 }
 
-/// What `message` is, for the member that `host` names.
+/// Wraps `message` in a request that asks to be forwarded to the member at `host`.
 fn for_host<T>(message: T, host: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("pd-forwarded-host", host.parse().unwrap());
     request
 }
 
-/// Draws a timestamp at `server`, on a stream of its own; for the member that `host` names, if it does.
+/// Fetches a timestamp from `server` on a new stream. If `host` is given, asks for the stream to be
+/// forwarded to that member.
 async fn draw(server: &Server, host: Option<&str>) -> Result<TimeStamp, Status> {
     let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
-    // It stays open, as that of a client does.
+    // Keep the request stream open, as a real client does.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let requests = match host {
         Some(host) => for_host(requests, host),
         None => Request::new(requests),
     };
     let answer = pd(server).await.tso(requests).await?.into_inner().message().await?;
-    let drawn = answer.expect("a stream does not end without an error").timestamp.unwrap();
+    let drawn = answer.expect("TSO stream should not end without an error").timestamp.unwrap();
     let part = |number: i64| u64::try_from(number).unwrap();
     Ok(TimeStamp::compose(part(drawn.physical), part(drawn.logical)))
 }
@@ -132,7 +134,7 @@ async fn test_tso_follower_proxy() {
     let workers = (0..8).map(|worker| async move {
         let (mut latest, mut rounds) = (TimeStamp::default(), 0);
         for _ in 0..20 {
-            // On a slow machine another one may have taken over.
+            // On a slow machine, leadership may have moved to another member.
             let Ok(proxied) = draw(&servers[1 + worker % 2], Some(leader)).await else { continue };
             let Ok(direct) = draw(&servers[0], None).await else { continue };
             assert!(latest < proxied && proxied < direct, "{latest} {proxied} {direct}");
@@ -192,7 +194,8 @@ async fn test_get_region_from_follower() {
         let answer = pd.get_region(request).await.unwrap().into_inner();
         match answer.header.as_ref().unwrap().error.clone() {
             None => break answer,
-            // The leader has to be asked: this member may not have heard of it yet.
+            // The follower may not have applied the region yet, in which case it tells the client
+            // to ask the leader.
             Some(error) => assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound),
         }
     };
@@ -241,7 +244,7 @@ async fn test_reject_unknown_forwarded_host() {
         assert_eq!(draw(server, Some(&host)).await.unwrap_err().code(), Code::InvalidArgument);
     }
     let dialled = tokio::time::timeout(Duration::ZERO, nobody.accept()).await;
-    assert!(dialled.is_err(), "somebody has dialled an address that is no member's");
+    assert!(dialled.is_err(), "server should not connect to an address that is not a member's");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -306,7 +309,7 @@ async fn test_failed_pd_joins_previous_cluster() {
     let [first, second, third] = three(21).await;
     let lost = url(&third).replace("http://", "");
     third.shutdown(PATIENCE).await;
-    // PD refuses it until somebody has removed it. Ours gets its place again.
+    // PD rejects the member until it has been removed explicitly. tinykv lets it rejoin.
     let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
     let third = start(&lost, join).await.unwrap();
     assert_eq!(agree(&[&first, &second, &third]).await.members.len(), 3);
@@ -347,7 +350,7 @@ async fn test_redirect() {
     let resigning = "/pd/api/v1/leader/resign";
     assert_eq!(http(servers[0].ready().scheduler, "POST", resigning, "").await.0, 200);
     for server in &servers {
-        // While nobody leads nobody can answer.
+        // Requests fail until a new leader is elected.
         let answer = loop {
             let answer = http(server.ready().scheduler, "GET", path, "").await;
             if answer.0 == 200 {
@@ -365,7 +368,8 @@ async fn test_not_leader() {
     let refused = alloc_id(&servers[1]).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "not leader"));
 
-    // PD's test asks for the members, which each of ours says by itself.
+    // PD's test requests the member list, but every tinykv member serves that locally. Use a
+    // forwarded path instead.
     let get = async |headers| {
         let address = servers[1].ready().scheduler;
         http_with(address, "GET", "/pd/api/v1/config/replicate", headers, "").await.0

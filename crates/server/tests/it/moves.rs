@@ -1,6 +1,6 @@
-//! Schedulers and stores that restart at other addresses.
+//! Tests of schedulers and stores that restart at different addresses.
 //!
-//! Each test has its own port on loopback addresses that belong to this process.
+//! Each test uses its own port, on loopback addresses that are unique to this process.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,7 +26,7 @@ impl Site {
         Site { root: tempfile::tempdir().unwrap(), port }
     }
 
-    /// The scheduler address of machine `host`.
+    /// Returns the scheduler address on `host`.
     pub(crate) fn address(&self, host: u8) -> String {
         let [.., high, low] = std::process::id().to_be_bytes();
         format!("127.{}.{low}.{host}:{}", high | 128, self.port)
@@ -36,7 +36,7 @@ impl Site {
         hosts.iter().map(|host| self.address(*host)).collect()
     }
 
-    /// The settings of the node with data directory `node` on machine `host`.
+    /// Returns the configuration for a node on `host` that uses data directory number `node`.
     pub(crate) fn config(&self, node: usize, host: u8) -> Config {
         let mut config = Config::default();
         config.node.data_dir = self.root.path().join(node.to_string());
@@ -47,7 +47,7 @@ impl Site {
         config
     }
 
-    /// Starts node `n` on `hosts[n]`, all at once.
+    /// Starts all nodes concurrently, with node `n` on `hosts[n]`.
     async fn start(
         &self,
         hosts: &[u8],
@@ -70,7 +70,8 @@ impl Site {
     }
 }
 
-/// Waits until all schedulers vote, agree on a leader and list each other at their current addresses.
+/// Waits until all schedulers are voters, agree on a leader and list each other at their current
+/// addresses.
 pub(crate) async fn settled(servers: &[Server]) -> ClusterId {
     let servers: Vec<&Server> = servers.iter().collect();
     let urls: BTreeSet<String> = servers.iter().map(|server| url(server)).collect();
@@ -127,7 +128,7 @@ async fn machines_swap_their_addresses() {
     connect().await.unwrap().raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
-    // The recorded addresses are enough to find each other.
+    // The members find each other using only the recorded addresses.
     let servers = site.start(&[2, 3, 1], Roles::ALL, |_, _| {}).await;
     settled(&servers).await;
     let client = connect().await.unwrap();
@@ -152,7 +153,8 @@ async fn another_cluster_at_the_old_addresses_is_not_taken_for_a_member() {
     old.raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
-    // Its first member has the same member id as ours.
+    // Start another cluster at the old addresses. Its first member has the same member ID as the
+    // original cluster's.
     let other_site = Site::new(2404);
     let others = other_site.start_listed(&[1, 2, 3], SCHEDULER).await;
     let other = settled(&others).await;
@@ -162,7 +164,7 @@ async fn another_cluster_at_the_old_addresses_is_not_taken_for_a_member() {
     assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
     assert_eq!(old.timestamp().await.unwrap_err().code(), types::Code::ClusterMismatch);
 
-    // A client that also knows a current address passes over the other cluster.
+    // A client that also knows a current address skips the other cluster.
     let both = Scheduler::new(site.addresses(&[1, 11]), Duration::from_secs(60)).unwrap();
     assert!(
         both.of_cluster(cluster).is_bootstrapped(Default::default()).await.unwrap().bootstrapped
@@ -192,7 +194,7 @@ async fn a_single_scheduler_moves_even_if_it_once_had_other_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_does_not_resolve_stops_neither_a_scheduler_nor_a_store() {
-    // No resolver sends a query for a name with an empty label.
+    // A name with an empty label fails to resolve without a DNS query being sent.
     let (site, unknown) = (Site::new(2406), "not..there:2379".to_owned());
     let list = [site.addresses(&[1, 2]), vec![unknown.clone()]].concat();
     let listed = |_, config: &mut Config| config.scheduler.initial_cluster = list.clone();

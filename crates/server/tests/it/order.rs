@@ -1,4 +1,5 @@
-//! Processes start in any order, and one that stops leaves its regions to others.
+//! Tests that processes can start in any order, and that a store transfers its leaders before it
+//! stops.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,7 +16,7 @@ use crate::common::http;
 const SCHEDULER: Roles = Roles { scheduler: true, store: false };
 const STORE: Roles = Roles { scheduler: false, store: true };
 
-/// A process that keeps nothing, at free ports.
+/// Returns the configuration for an in-memory process on ephemeral ports.
 fn in_memory(endpoint: &str) -> Config {
     let mut config = Config::default();
     config.storage.engine = EngineKind::Memory;
@@ -28,12 +29,13 @@ fn in_memory(endpoint: &str) -> Config {
     config
 }
 
-/// An address at which nobody listens. Not on 127.0.0.1: a port there that is given back may be somebody else's at once.
+/// Returns an unused address. Avoids 127.0.0.1, where a released port can be taken by another
+/// process immediately.
 async fn free_address() -> SocketAddr {
     TcpListener::bind("127.77.0.3:0").await.unwrap().local_addr().unwrap()
 }
 
-/// An HTTP answer as it is, if there is one.
+/// Sends an HTTP GET request and returns the raw response.
 async fn ask(addr: SocketAddr, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(addr).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
@@ -50,7 +52,7 @@ async fn a_store_waits_for_its_scheduler_and_its_probes_say_so() {
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));
     let text = loop {
-        // The start itself has the port for a moment, and closes it without a word.
+        // The startup attempt holds the port briefly and closes it without responding, so retry.
         match ask(status, "/readyz").await {
             Ok(text) if !text.is_empty() => break text,
             _ => tokio::task::yield_now().await,
@@ -103,7 +105,8 @@ fn raft(server: &Server) -> &RaftHandle {
     server.storage().unwrap().raft()
 }
 
-/// Who leads the region of all keys, as one of these stores says of itself, and the region.
+/// Returns the index of the store that considers itself the leader of the only region, along with
+/// that region.
 fn leader(stores: &[Server]) -> Option<(usize, Region)> {
     stores.iter().enumerate().find_map(|(nth, store)| {
         let view = raft(store).views().all().into_iter().find(|view| view.leads())?;
@@ -119,7 +122,7 @@ async fn a_store_that_is_asked_to_stop_leaves_its_regions_to_others() {
     for _ in 0..3 {
         stores.push(Server::start(in_memory(&endpoint), STORE).await.unwrap());
     }
-    // Three replicas come by themselves.
+    // Wait for the scheduler to replicate the region to all three stores.
     let votes = |region: &Region| {
         region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count() == 3
     };
@@ -130,5 +133,5 @@ async fn a_store_that_is_asked_to_stop_leaves_its_regions_to_others() {
         }
     };
     stores.remove(first).shutdown(Duration::from_secs(10)).await;
-    assert!(leader(&stores).is_some(), "nobody has to notice first that it is gone");
+    assert!(leader(&stores).is_some(), "leadership should be transferred before shutdown returns");
 }

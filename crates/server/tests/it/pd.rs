@@ -1,4 +1,4 @@
-//! The scheduler's port as clients of PD, TinyScheduler and etcd see it, and over HTTP.
+//! Tests of the scheduler's port, as used by PD, TinyScheduler and etcd clients, and over HTTP.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ async fn members_have_what_clients_insist_on() {
         .await
         .unwrap()
         .into_inner();
-    assert_ne!(answer.header.expect("has a header").cluster_id, 0);
-    let leader = answer.leader.expect("has a leader");
+    assert_ne!(answer.header.expect("response should have a header").cluster_id, 0);
+    let leader = answer.leader.expect("response should name a leader");
     assert_eq!(answer.members, std::slice::from_ref(&leader));
     assert_ne!(leader.member_id, 0);
     assert_eq!(leader.client_urls, [format!("http://{}", server.ready().scheduler.unwrap())]);
@@ -46,10 +46,10 @@ async fn timestamps_grow_and_ids_never_repeat() {
         .into_inner();
     let mut last = (0, 0);
     for count in [1, 100, 1] {
-        let answer = answers.message().await.unwrap().expect("one answer per request, in order");
+        let answer = answers.message().await.unwrap().expect("each request should get a response");
         assert_eq!(answer.count, count);
         let timestamp = answer.timestamp.unwrap();
-        assert!(timestamp.logical >= i64::from(count), "the first of the batch is not negative");
+        assert!(timestamp.logical >= i64::from(count), "the batch's first logical timestamp should not be negative");
         assert!(last < (timestamp.physical, timestamp.logical - i64::from(count) + 1));
         last = (timestamp.physical, timestamp.logical);
     }
@@ -57,7 +57,7 @@ async fn timestamps_grow_and_ids_never_repeat() {
     assert_eq!(
         bad.message().await.unwrap_err().code(),
         Code::Unknown,
-        "a count of 0 ends the stream"
+        "a count of 0 should end the stream with an error"
     );
 
     let mut ids = Vec::new();
@@ -103,11 +103,11 @@ async fn regions_and_stores_are_found() {
         );
         assert!(
             answer.regions.iter().all(|region| region.leader.is_some()),
-            "clients give up without a leader"
+            "every region should have a leader, which clients require"
         );
         let mut end = bytes::Bytes::new();
         for region in &answer.region_metas {
-            assert_eq!(region.start_key, end, "no hole, no overlap");
+            assert_eq!(region.start_key, end, "regions should have no gaps or overlaps");
             assert!(region.region_epoch.is_some());
             end = region.end_key.clone();
         }
@@ -194,7 +194,8 @@ async fn etcd_health_and_keyspaces_answer_on_the_same_port() {
         assert_eq!(status.status(), ServingStatus::Serving);
     }
 
-    // PD's Go client asks this first, without a header, and waits for an answer.
+    // PD's Go client sends this request first, without a header, and blocks until it gets a
+    // response.
     let asked = meta_storagepb::GetRequest { key: "/ms/tso".into(), ..Default::default() };
     let processes = MetaStorageClient::new(channel.clone()).get(asked).await.unwrap().into_inner();
     assert!(processes.kvs.is_empty() && processes.header.unwrap().error.is_none());
@@ -262,7 +263,7 @@ async fn a_keyspace_that_is_made_over_http_is_there_for_clients() {
     assert_eq!(call("PUT", "/orders/state", r#"{"state": "enabled"}"#).await.0, 200);
 }
 
-/// What a GET answers: status and body.
+/// Sends a GET request, and returns the status code and body.
 async fn http(addr: Option<std::net::SocketAddr>, path: &str) -> (u16, String) {
     crate::common::http(addr, "GET", path, "").await
 }
@@ -327,14 +328,14 @@ async fn every_metric_that_wakes_somebody_is_there() {
         let of_ours =
             |word: &&str| ["pd_", "tikv_", "tinykv_"].iter().any(|own| word.starts_with(own));
         for name in words.filter(of_ours) {
-            assert!(metrics.contains(&format!("\n{name}{{")), "{name} of {rule}\n{metrics}");
+            assert!(metrics.contains(&format!("\n{name}{{")), "metric {name} from rule {rule} is missing:\n{metrics}");
             names += 1;
         }
     }
-    assert!(names > 5, "the rules were read");
+    assert!(names > 5, "expected more than 5 metric names in the alert rules");
     let manual = include_str!("../../../../docs/OPERATIONS.md");
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        assert!(manual.contains(&format!("| {alert} |")), "{alert} is not explained");
+        assert!(manual.contains(&format!("| {alert} |")), "alert {alert} is not documented in the operations manual");
     }
     for line in [
         "pd_cluster_status{type=\"store_up_count\"} 1",
@@ -358,7 +359,7 @@ async fn a_store_merges_its_data_when_it_is_told_to() {
     let (code, body) = crate::common::http(status, "POST", "/compact", "").await;
     let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert!(code == 200 && answer["disk_bytes"].is_u64(), "{code} {body}");
-    assert_eq!(http(status, "/compact").await.0, 405, "looking changes nothing");
+    assert_eq!(http(status, "/compact").await.0, 405, "GET should not trigger a compaction");
 }
 
 #[tokio::test]
@@ -370,7 +371,7 @@ async fn heartbeats_are_taken_skipped_or_refused_one_by_one() {
         .await
         .unwrap()
         .into_inner();
-    let (region, leader) = (found.region.expect("one region"), found.leader);
+    let (region, leader) = (found.region.expect("the cluster should have a region"), found.leader);
     let heartbeat = |region: Option<proto::metapb::Region>, leader, approximate_size| {
         pdpb::RegionHeartbeatRequest {
             header: header(&server),
@@ -381,9 +382,10 @@ async fn heartbeats_are_taken_skipped_or_refused_one_by_one() {
         }
     };
     let mut older = region.clone();
-    older.region_epoch.as_mut().expect("has an epoch").version = 0;
+    older.region_epoch.as_mut().expect("region should have an epoch").version = 0;
     let heartbeats = [
-        // Of a leader on its way out: says nothing, and must not take the leader from clients.
+        // A heartbeat without a leader, from a peer that is stepping down. It must be ignored and
+        // must not clear the known leader.
         heartbeat(Some(region.clone()), None, 1),
         heartbeat(Some(older), leader, 2),
         heartbeat(None, leader, 3),
@@ -393,7 +395,7 @@ async fn heartbeats_are_taken_skipped_or_refused_one_by_one() {
         pd.region_heartbeat(tokio_stream::iter(heartbeats)).await.unwrap().into_inner();
     let mut refusals = Vec::new();
     while let Some(answer) = answers.message().await.unwrap() {
-        refusals.push(answer.header.unwrap().error.expect("only errors are answered").message);
+        refusals.push(answer.header.unwrap().error.expect("only rejected heartbeats should get a response").message);
     }
     assert_eq!(refusals.len(), 2, "{refusals:?}");
     assert!(refusals[1].contains("the region is missing"), "{refusals:?}");
@@ -429,7 +431,7 @@ async fn what_is_not_there_is_not_scattered_nor_healthy() {
         ..Default::default()
     };
     let answer = pd.scatter_region(scatter(999)).await.unwrap().into_inner();
-    let error = answer.header.unwrap().error.expect("there is no such region");
+    let error = answer.header.unwrap().error.expect("scattering an unknown region should fail");
     assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound);
     for (addr, known) in
         [(server.ready().store(), "tikvpb.Tikv"), (server.ready().scheduler, "pdpb.PD")]

@@ -1,4 +1,4 @@
-//! What people change over HTTP: stores, operators, settings.
+//! Tests of PD's HTTP API for regions, stores, operators and settings.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     placement::{bootstrapped, scheduler},
 };
 
-/// What a request answers: status and JSON.
+/// Sends a request, and returns the status code and the JSON body.
 async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let (status, answer) = http(server.ready().scheduler, method, path, &body).await;
@@ -40,13 +40,13 @@ async fn regions_and_stores_are_shown_as_pd_shows_them() {
     );
     assert!(first["approximate_size"].is_u64() && first["epoch"]["version"].is_u64());
 
-    // From the second region's first key on, two of them.
+    // Scan two regions, starting at the second region's start key.
     let key = all["regions"][1]["start_key"].as_str().unwrap();
     let some = get(&server, &format!("/pd/api/v1/regions/key?key={key}&format=hex&limit=2")).await;
     assert_eq!((&some["count"], &some["regions"][0]), (&json!(2), &all["regions"][1]));
     let one = get(&server, &format!("/pd/api/v1/region/key/{key}?format=hex")).await;
     assert_eq!(one, all["regions"][1]);
-    // Any byte can stand in a URL.
+    // A key in a URL may contain arbitrary bytes.
     let (percent, hex) = ("%72%ff+%2B", "72FF202B");
     for (path, as_hex) in
         [("region/key/", "?format=hex"), ("regions/key?limit=1&key=", "&format=hex")]
@@ -81,7 +81,7 @@ async fn a_store_can_be_sent_away_and_called_back() {
     let state = async || get(&server, &path).await["store"]["state_name"].clone();
     let (refused, why) = call(&server, "DELETE", &path, Value::Null).await;
     let why = why.as_str().unwrap();
-    assert_eq!((refused, state().await), (409, json!("Up")), "its region has nowhere to go");
+    assert_eq!((refused, state().await), (409, json!("Up")), "decommissioning should be rejected when no other store can take the region");
     assert!(
         why.contains(
             "its regions (1) need 3 replicas each, and the other stores in service have room for 0"
@@ -98,7 +98,7 @@ async fn a_store_can_be_sent_away_and_called_back() {
 
 #[tokio::test]
 async fn operators_are_added_shown_and_cancelled() {
-    // No store is there that would carry them out.
+    // The stores are fake, so the operators never complete.
     let server = scheduler(|_| {}).await;
     bootstrapped(&server).await;
     let region = get(&server, "/pd/api/v1/regions").await["regions"][0]["id"].clone();
@@ -149,7 +149,7 @@ async fn settings_are_shown_and_changed() {
         ("/pd/api/v1/config/schedule", json!({ "leader-schedule-limit": 9 })),
         ("/pd/api/v1/config/replicate", json!({ "max-replicas": 5 })),
         ("/pd/api/v1/config", json!({ "location-labels": "zone,host" })),
-        // As pd-ctl writes them.
+        // The format that pd-ctl sends.
         (
             "/pd/api/v1/config",
             json!({ "schedule.max-store-down-time": "1h", "low-space-ratio": "0.7" }),
@@ -177,7 +177,7 @@ async fn settings_are_shown_and_changed() {
     ] {
         assert_eq!(call(&server, "POST", path, body).await.0, 400);
     }
-    assert_eq!(get(&server, "/pd/api/v1/config/replicate").await, replication, "all or none");
+    assert_eq!(get(&server, "/pd/api/v1/config/replicate").await, replication, "rejected updates should change nothing");
 }
 
 #[tokio::test]
@@ -201,5 +201,5 @@ async fn settings_that_were_changed_outlive_a_restart() {
     let schedule = get(&start().await, path).await;
     assert_eq!(schedule["leader-schedule-limit"], 9);
     assert_eq!(schedule["max-store-down-time"], "1h");
-    assert_eq!(schedule["region-schedule-limit"], 7, "nobody has changed it");
+    assert_eq!(schedule["region-schedule-limit"], 7, "an unchanged setting should keep its configured value");
 }

@@ -1,4 +1,4 @@
-//! How stores get and keep their place in the cluster: copies, lost disks, addresses that nobody reaches.
+//! Tests of store registration with copied data directories, lost disks and unreachable addresses.
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
@@ -9,10 +9,10 @@ use types::Code;
 
 use crate::{common::http, placement::scheduler};
 
-/// A test that waits longer than this hangs.
+/// A test that waits longer than this is considered hung.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Starts a store with its data in `folder`.
+/// Starts a store with its data in `dir`.
 async fn store(
     scheduler: &Server,
     folder: &Path,
@@ -27,7 +27,8 @@ async fn store(
     loop {
         let started = Server::start(config.clone(), Roles { scheduler: false, store: true }).await;
         match started {
-            // A report that was under way when the store before was stopped has its engine for another moment.
+            // A report that was in flight when the previous store stopped can briefly keep its
+            // engine open.
             Err(error) if error.code() == Code::DataDirLocked => tokio::task::yield_now().await,
             started => return started,
         }
@@ -86,7 +87,7 @@ async fn a_store_on_a_new_disk_takes_the_place_of_the_old_one_at_once() {
     let scheduler = scheduler(|_| {}).await;
     let folder = tempfile::tempdir().unwrap();
     let at = |addr: SocketAddr| move |config: &mut Config| config.server.addr = addr.to_string();
-    // Not on 127.0.0.1: a port there that is given back may be somebody else's at once.
+    // Avoid 127.0.0.1, where a released port can be taken by another process immediately.
     let free = "127.77.0.3:0".parse().unwrap();
     let first = store(&scheduler, &folder.path().join("first"), at(free)).await.unwrap();
     let addr = first.ready().store().unwrap();
@@ -98,7 +99,7 @@ async fn a_store_on_a_new_disk_takes_the_place_of_the_old_one_at_once() {
         assert_eq!(store["store"]["address"], json!(addr.to_string()));
         states.push(store["store"]["state_name"].as_str().unwrap());
     }
-    assert_eq!(states[0], "Offline", "its replicas are not waited for: {stores}");
+    assert_eq!(states[0], "Offline", "the old store should be decommissioned immediately: {stores}");
     assert_eq!(states.len(), 2);
     stop(second).await;
 }
@@ -107,7 +108,7 @@ async fn a_store_on_a_new_disk_takes_the_place_of_the_old_one_at_once() {
 async fn a_store_that_nobody_reaches_is_refused_with_the_setting_that_helps() {
     let scheduler = scheduler(|_| {}).await;
     let folder = tempfile::tempdir().unwrap();
-    // Taken, so that nobody else listens there, and refusing connections.
+    // Bind without listening, so that the port is reserved and connections to it fail.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
@@ -123,7 +124,7 @@ async fn a_store_that_nobody_reaches_is_refused_with_the_setting_that_helps() {
 async fn the_feature_level_is_shown_and_raised_over_http() {
     const PATH: &str = "/pd/api/v1/feature-level";
     let scheduler = scheduler(|_| {}).await;
-    // In PD's way, as the first release joins.
+    // Register the stores through PD's API, as the first release does.
     drop(crate::placement::bootstrapped(&scheduler).await);
     let levels = get(&scheduler, PATH).await;
     assert_eq!((&levels["level"], &levels["newest"]), (&json!(1), &json!(3)));
@@ -131,7 +132,7 @@ async fn the_feature_level_is_shown_and_raised_over_http() {
     let raise = async |body| http(scheduler.ready().scheduler, "POST", PATH, body).await;
     let (status, why) = raise("").await;
     assert!(status == 409 && why.contains("store 1 (127.0.0.1:20001), store 2"), "{status} {why}");
-    assert_eq!(raise("{\"level\": 1}").await.0, 200, "it has that already");
+    assert_eq!(raise("{\"level\": 1}").await.0, 200, "raising to the current level should succeed");
     assert_eq!(raise("{\"level\": 99}").await.0, 400);
     assert_eq!(raise("{}").await.0, 400);
 }
@@ -146,11 +147,12 @@ async fn of_two_folders_that_are_equally_new_the_first_to_start_is_the_store() {
     };
     stop(store(&scheduler, &original, often).await.unwrap()).await;
     copy(&original, &copied);
-    // The copy is first: its data are as new, and nobody else runs.
+    // The copy starts first. It is accepted because it is up to date and the original is not
+    // running.
     let first = store(&scheduler, &copied, often).await.unwrap();
     let refused = store(&scheduler, &original, often).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutdatedData);
-    assert!(timeout(Duration::ZERO, first.stopped()).await.is_err(), "it has done nothing wrong");
+    assert!(timeout(Duration::ZERO, first.stopped()).await.is_err(), "the store that started first should keep running");
     stop(first).await;
 }
 
@@ -182,7 +184,7 @@ async fn a_scheduler_with_older_data_gets_to_know_its_stores_again() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, both_known).await.expect("the second store joins again");
+    timeout(PATIENCE, both_known).await.expect("the second store should register again");
     for server in [second, first, restored] {
         stop(server).await;
     }

@@ -1,4 +1,5 @@
-//! Placement over the wire: stores report on a stream, are told what to do on it, split, and leave.
+//! End-to-end tests of scheduling with fake stores: region heartbeats, operator steps, splits and
+//! decommissioning.
 
 use std::time::Duration;
 
@@ -10,13 +11,13 @@ use tonic::{Code, Streaming, transport::Channel};
 
 use crate::common::{dial, header, pd};
 
-/// A scheduler alone.
+/// Starts a scheduler without any stores.
 pub(crate) async fn scheduler(change: impl FnOnce(&mut Config)) -> Server {
     let mut config = Config::default();
     config.scheduler.addr = "127.0.0.1:0".to_owned();
     config.storage.engine = EngineKind::Memory;
     change(&mut config);
-    Server::start(config, Roles { scheduler: true, store: false }).await.expect("starts")
+    Server::start(config, Roles { scheduler: true, store: false }).await.expect("scheduler should start")
 }
 
 fn store(id: u64) -> metapb::Store {
@@ -33,7 +34,7 @@ fn region(peers: &[metapb::Peer]) -> metapb::Region {
     metapb::Region { id: 10, region_epoch, peers: peers.to_vec(), ..Default::default() }
 }
 
-/// A cluster with its first store and region.
+/// Bootstraps the cluster with one fake store and one region.
 pub(crate) async fn bootstrap(server: &Server) -> PdClient<Channel> {
     let mut pd = pd(server).await;
     let request = pdpb::BootstrapRequest {
@@ -45,7 +46,7 @@ pub(crate) async fn bootstrap(server: &Server) -> PdClient<Channel> {
     pd
 }
 
-/// Three empty stores, and the first region on the first of them.
+/// Bootstraps a cluster of three fake stores, with the first region on store 1.
 pub(crate) async fn bootstrapped(server: &Server) -> PdClient<Channel> {
     let mut pd = bootstrap(server).await;
     for id in 1..=3 {
@@ -56,7 +57,7 @@ pub(crate) async fn bootstrapped(server: &Server) -> PdClient<Channel> {
     pd
 }
 
-/// A store heartbeat; the error in the answer's header.
+/// Sends a store heartbeat. Returns the store's state, or the error type from the response header.
 async fn beat(
     server: &Server,
     pd: &mut PdClient<Channel>,
@@ -76,7 +77,7 @@ async fn beat(
     }
 }
 
-/// The heartbeats of a leader.
+/// A region heartbeat stream, as opened by a region leader's store.
 struct Stream {
     header: Option<pdpb::RequestHeader>,
     reports: mpsc::UnboundedSender<pdpb::RegionHeartbeatRequest>,
@@ -104,14 +105,14 @@ impl Stream {
     }
 
     async fn next(&mut self) -> pdpb::RegionHeartbeatResponse {
-        let said = self.said.message().await.unwrap().expect("something is said");
+        let said = self.said.message().await.unwrap().expect("stream should have another response");
         assert!(said.header.clone().unwrap().error.is_none(), "{said:?}");
         said
     }
 
-    /// The next order, which is a change of one peer.
+    /// Returns the next operator step, which must be a single-peer conf change.
     async fn next_change(&mut self) -> (ConfChangeType, metapb::Peer) {
-        let change = self.next().await.change_peer.expect("changes one peer");
+        let change = self.next().await.change_peer.expect("step should be a single-peer conf change");
         (change.change_type(), change.peer.unwrap())
     }
 }
@@ -140,13 +141,13 @@ async fn a_region_that_lacks_replicas_gets_a_learner_that_is_promoted_once_it_ha
     assert_eq!(operator.status(), pdpb::OperatorStatus::Running);
     assert_eq!(operator.kind, "region,replica");
 
-    // It is there and lags behind: nothing to say. Then it has caught up.
+    // Report the learner as pending, which yields no step, and then as caught up.
     region.peers.push(learner);
     region.region_epoch.as_mut().unwrap().conf_ver += 1;
     stream.report(&region, &[learner]);
     stream.report(&region, &[]);
     let (kind, voter) = loop {
-        // What was asked for before may have been on its way still.
+        // Skip any resent `AddLearnerNode` steps that were still in flight.
         let change = stream.next_change().await;
         if change.0 != ConfChangeType::AddLearnerNode {
             break change;
@@ -179,12 +180,13 @@ async fn a_newer_stream_of_a_store_takes_the_place_of_the_older_one() {
     let end = loop {
         match older.said.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("the stream ends with its reason"),
+            Ok(None) => panic!("replaced stream should end with an error status"),
             Err(status) => break status,
         }
     };
     assert_eq!(end.code(), Code::Aborted, "{end}");
-    // Orders that nobody has asked for come on the newer one: it is told again without having reported.
+    // Pushed steps go to the newer stream, which receives the step again without sending another
+    // heartbeat.
     assert_eq!(newer.next_change().await.0, ConfChangeType::AddLearnerNode);
 }
 
@@ -221,7 +223,7 @@ async fn a_stream_of_a_cluster_without_stores_is_told_so_and_ends() {
     assert_eq!(stream.said.message().await.unwrap(), None);
 }
 
-/// Two halves of the region, cut at `key`.
+/// Returns the two regions that result from splitting the first region at `key`.
 fn halves(key: &'static str) -> [metapb::Region; 2] {
     let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 2 });
     let whole = metapb::Region { region_epoch, ..region(&[peer(11, 1)]) };
@@ -240,7 +242,7 @@ async fn region_of(
         region_key: key.into(),
         need_buckets: false,
     };
-    pd.get_region(request).await.unwrap().into_inner().region.expect("every key has a region")
+    pd.get_region(request).await.unwrap().into_inner().region.expect("every key should belong to a region")
 }
 
 #[tokio::test]
@@ -273,7 +275,7 @@ async fn splits_get_ids_and_are_known_from_then_on_also_after_a_restart() {
         right: Some(right.clone()),
     };
     assert!(pd.report_split(report).await.unwrap().into_inner().header.unwrap().error.is_none());
-    assert_eq!(pd.ask_batch_split(ask).await.unwrap_err().code(), Code::Unknown, "it is stale");
+    assert_eq!(pd.ask_batch_split(ask).await.unwrap_err().code(), Code::Unknown, "split request with a stale epoch should be rejected");
     let apart = pdpb::ReportBatchSplitRequest {
         header: header(&server),
         regions: vec![right.clone(), left.clone()],
@@ -297,11 +299,11 @@ async fn clients_have_regions_split_by_their_leaders() {
     let request = pdpb::SplitRegionsRequest {
         header: header(&server),
         split_keys: vec!["m".into()],
-        // How often it is looked is left to the scheduler.
+        // Use the scheduler's default retry limit.
         retry_limit: 0,
     };
     let splitting = tokio::spawn(async move { client.split_regions(request).await });
-    let order = stream.next().await.split_region.expect("it is to be split");
+    let order = stream.next().await.split_region.expect("step should be a split");
     assert_eq!((order.policy(), &order.keys[..]), (pdpb::CheckPolicy::Usekey, &["m".into()][..]));
     let regions = halves("m").to_vec();
     let report = pdpb::ReportBatchSplitRequest { header: header(&server), regions };
@@ -331,7 +333,7 @@ async fn the_number_of_replicas_is_that_of_the_configuration_when_the_cluster_be
     assert_eq!(replicas(&server).await, 5);
     server.shutdown(Duration::from_secs(10)).await;
     let server = scheduler(config(3)).await;
-    assert_eq!(replicas(&server).await, 5, "it is part of the cluster");
+    assert_eq!(replicas(&server).await, 5, "replica count should keep its value from bootstrap");
 }
 
 #[tokio::test]

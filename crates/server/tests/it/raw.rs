@@ -1,4 +1,5 @@
-//! Raw commands over the wire: unary, inside BatchCommands, and in the course's family.
+//! End-to-end tests of raw commands, sent as unary RPCs, in `BatchCommands`, and through the TinyKV
+//! course's service.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +44,7 @@ async fn unary_put_get_scan_and_cas() {
     }
     assert_eq!(client.raw_get(get(&context, "a")).await.unwrap().into_inner().value, "1");
     let empty = client.raw_get(get(&context, "b")).await.unwrap().into_inner();
-    assert_eq!((empty.value.len(), empty.not_found), (0, false), "an empty value is a value");
+    assert_eq!((empty.value.len(), empty.not_found), (0, false), "an empty value should be distinct from a missing key");
     assert!(client.raw_get(get(&context, "x")).await.unwrap().into_inner().not_found);
 
     let scan = |reverse, start: &'static str, end: &'static str| RawScanRequest {
@@ -107,7 +108,7 @@ async fn a_batch_answers_every_command_once() {
     while let Some(answer) = answers.message().await.unwrap() {
         assert_eq!(answer.request_ids.len(), answer.responses.len());
         for (id, response) in answer.request_ids.into_iter().zip(answer.responses) {
-            assert!(replies.insert(id, response.cmd).is_none(), "{id} was answered twice");
+            assert!(replies.insert(id, response.cmd).is_none(), "duplicate response for request {id}");
         }
     }
     assert_eq!(replies.keys().copied().collect::<Vec<_>>(), ids);
@@ -116,20 +117,20 @@ async fn a_batch_answers_every_command_once() {
     assert!(matches!(&replies[&102], Some(Reply::RawScan(answer)) if !answer.kvs.is_empty()));
     assert!(matches!(&replies[&103], Some(Reply::Empty(answer)) if answer.test_id == 7));
     assert!(matches!(&replies[&104], Some(Reply::Get(answer)) if answer.region_error.is_some()));
-    assert_eq!(replies[&105], None, "an unknown command has an answer without content");
+    assert_eq!(replies[&105], None, "an unknown command should get an empty response");
     let Some(Reply::Flush(refused)) = &replies[&106] else { panic!("{:?}", replies[&106]) };
-    assert!(refused.errors[0].abort.contains("[TK4109]"), "known ones are refused in their own");
+    assert!(refused.errors[0].abort.contains("[TK4109]"), "a known but unsupported command should be rejected in its own response type");
     assert_eq!(client.raw_get(get(&context, "p")).await.unwrap().into_inner().value, "q");
 }
 
 #[tokio::test]
 async fn requests_that_are_allowed_alone_are_allowed_together() {
-    // With less memory some of them are told to come again.
+    // With a lower memory limit, some of the requests would be rejected as busy.
     let much = |config: &mut Config| config.memory.limit = ByteSize::gib(1);
     let server = cluster_with(ApiMode::V1, much).await;
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
-    // Clients do not count the bytes of what they put into a message.
+    // Clients do not limit the total size of a batch.
     let value = Bytes::from(vec![7; 4 << 20]);
     let put = |key: &'static str| {
         let value = value.clone();
@@ -184,7 +185,7 @@ async fn wrong_requests_get_typed_answers() {
 
     let nowhere = RawGetRequest { key: "k".into(), ..RawGetRequest::default() };
     let error =
-        client.raw_get(nowhere).await.unwrap().into_inner().region_error.expect("has no context");
+        client.raw_get(nowhere).await.unwrap().into_inner().region_error.expect("request without a context should fail");
     assert!(error.region_not_found.is_some() || error.store_not_match.is_some(), "{error:?}");
 
     let mut stale = good.clone();
@@ -195,8 +196,8 @@ async fn wrong_requests_get_typed_answers() {
         .unwrap()
         .into_inner()
         .region_error
-        .expect("epoch differs");
-    assert_eq!(error.epoch_not_match.expect("is typed").current_regions.len(), 1);
+        .expect("request with a wrong epoch should fail");
+    assert_eq!(error.epoch_not_match.expect("error should be EpochNotMatch").current_regions.len(), 1);
 
     let mut elsewhere = good.clone();
     elsewhere.peer.as_mut().unwrap().store_id += 77;
@@ -206,7 +207,7 @@ async fn wrong_requests_get_typed_answers() {
         .unwrap()
         .into_inner()
         .region_error
-        .expect("wrong store");
+        .expect("request for another store should fail");
     assert!(error.store_not_match.is_some(), "{error:?}");
 
     let unknown_cf = RawGetRequest { cf: "nonsense".into(), ..get(&good, "k") };
@@ -245,7 +246,7 @@ async fn a_message_that_is_no_batch_ends_the_stream_with_a_status_after_all_answ
     let request = tonic::Request::new(tokio_stream::iter(messages));
     let path = "/tikvpb.Tikv/BatchCommands".parse().unwrap();
     let mut answers = client.streaming(request, path, RawCodec).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().expect("the first is answered").request_ids, [1]);
+    assert_eq!(answers.message().await.unwrap().expect("the first batch should get a response").request_ids, [1]);
     let status = answers.message().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Internal, "{status}");
 }
@@ -262,13 +263,13 @@ async fn an_unknown_checksum_is_refused() {
     assert!(answer.error.contains("algorithm 5"), "{}", answer.error);
 }
 
-/// A message of a stream, or bytes in its place.
+/// A stream message: either a valid batch or arbitrary bytes.
 enum Raw {
     Batch(BatchCommandsRequest),
     Bytes(&'static [u8]),
 }
 
-/// Sends [`Raw`], receives what the method answers.
+/// A codec that encodes [`Raw`] messages and decodes `BatchCommands` responses.
 struct RawCodec;
 
 impl tonic::codec::Codec for RawCodec {
@@ -303,7 +304,7 @@ impl tonic::codec::Encoder for RawCodec {
     }
 }
 
-/// They are removed piece by piece; one that is refused loses none.
+/// A range is deleted in chunks. A rejected request must not delete any keys.
 #[tokio::test]
 async fn a_range_of_many_keys_is_removed_as_a_whole_or_not_at_all() {
     let server = cluster(ApiMode::V1).await;

@@ -1,4 +1,5 @@
-//! Where reads run: short ones on the thread of their connection, long ones in the read pool.
+//! Tests that short reads run inline on the connection's thread, and that long reads move to the
+//! read pool.
 
 use proto::kvrpcpb::{
     BatchGetRequest, CommitRequest, GetRequest, KvPair, Mutation, Op, RawBatchDeleteRequest,
@@ -12,14 +13,14 @@ use crate::{
     txn::Txn,
 };
 
-/// Counts the reads that have run in the pool.
+/// The metric that counts reads executed in the read pool.
 const IN_POOL: &str = "tinykv_read_pool_wait_seconds_count{}";
 
 fn key(number: usize) -> Bytes {
     format!("key{number:05}").into()
 }
 
-/// Writes the first `count` keys.
+/// Applies `op` to the first `count` keys in one transaction.
 async fn write(txn: &mut Txn, start_ts: u64, op: Op, count: usize) {
     let keys: Vec<Bytes> = (0..count).map(key).collect();
     let change = |key: &Bytes| Mutation { op: op.into(), key: key.clone(), ..Mutation::default() };
@@ -40,11 +41,11 @@ async fn a_scan_that_has_to_pass_much_leaves_the_thread_of_its_connection() {
     let mut txn = Txn::at(&server, b"key").await;
     write(&mut txn, 10, Op::Put, 5).await;
     assert_eq!(txn.scan(11).await.len(), 5);
-    assert_eq!(metric(&server, IN_POOL).await, 0.0, "however many were asked for");
+    assert_eq!(metric(&server, IN_POOL).await, 0.0, "a short scan should run inline regardless of its limit");
     write(&mut txn, 20, Op::Put, 3000).await;
     write(&mut txn, 30, Op::Del, 2995).await;
     assert_eq!(txn.scan(31).await.len(), 5);
-    assert_eq!(metric(&server, IN_POOL).await, 2.0, "both of its scans");
+    assert_eq!(metric(&server, IN_POOL).await, 2.0, "both scans should run in the read pool");
 }
 
 #[tokio::test]
@@ -108,7 +109,7 @@ async fn answers_of_all_kinds_wait_for_one_memory_and_only_larger_ones_are_refus
         };
         assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
     }
-    // Together they are twenty times as large as what there is for them.
+    // Together, these responses are more than twenty times the memory quota.
     let asked = (0..32).map(|_| {
         let (mut client, context) = (txn.client.clone(), Some(txn.context.clone()));
         tokio::spawn(async move {

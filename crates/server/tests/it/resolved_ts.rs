@@ -1,4 +1,4 @@
-//! The minimum resolved timestamp of clusters that have never seen a transaction.
+//! Tests of the minimum resolved timestamp in clusters that have never run a transaction.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use types::{ApiMode, Cf, KeyRange};
 
 use crate::common::{cluster_with, http};
 
-/// Waits until the minimum resolved timestamp has passed a new timestamp.
+/// Fetches a timestamp, and waits until the minimum resolved timestamp reaches it.
 async fn advances(server: &Server, client: &Client) {
     let now = client.timestamp().await.unwrap().0;
     loop {

@@ -1,4 +1,4 @@
-//! A scheduler whose data are an old copy, and a store that has gone on since.
+//! Tests a scheduler restored from an old backup, while its store has newer state.
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
@@ -10,8 +10,8 @@ use server::{Config, Roles, Server, config::EngineKind};
 
 use crate::common::{context, header, pd, tikv};
 
-/// A scheduler that keeps its data in `dir`. Not on 127.0.0.1: a port there that is given back may be somebody else's at
-/// once.
+/// Starts a scheduler with its data in `dir`. Callers should avoid 127.0.0.1, where a released port
+/// can be taken by another process immediately.
 async fn scheduler(dir: &Path, addr: &str) -> Server {
     let mut config = Config::default();
     config.scheduler.addr = addr.to_owned();
@@ -20,7 +20,7 @@ async fn scheduler(dir: &Path, addr: &str) -> Server {
     Server::start(config, Roles { scheduler: true, store: false }).await.unwrap()
 }
 
-/// Has a region begin at `key`; returns the ids of all regions.
+/// Splits a region at `key`, and returns the IDs of all regions.
 async fn split(scheduler: &Server, key: &'static str) -> BTreeSet<u64> {
     let mut pd = pd(scheduler).await;
     loop {
@@ -83,7 +83,8 @@ async fn splits_take_no_id_that_is_in_use() {
 
     let restored = scheduler(&data, &addr).await;
     split(&restored, "d").await;
-    // The region from before is known again once its leader has reported.
+    // The scheduler learns about the region created after the backup from that region's next
+    // heartbeat.
     let after = loop {
         let after = split(&restored, "g").await;
         if after.is_superset(&before) {

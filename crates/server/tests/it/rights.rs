@@ -1,6 +1,7 @@
-//! Who may do what in a cluster that gives roles to the names in certificates.
+//! Authorization tests for clusters that assign roles to certificate names.
 //!
-//! This file checks which requests each role may send. The submodules check what those requests can change.
+//! This file checks which requests each role may send. The submodules check what those requests can
+//! change.
 
 mod cluster_state;
 mod rig;
@@ -18,7 +19,7 @@ use proto::{
     metapb,
     tikvpb::{
         BatchCommandsRequest,
-        batch_commands_request::{Request as One, request::Cmd as Command},
+        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
         tikv_client::TikvClient,
     },
 };
@@ -30,10 +31,11 @@ use types::{Bytes, Code, KeyRange, Region, RegionEpoch, key};
 
 use crate::encrypted::{Authority, DAY, PATIENCE, config, today, works};
 
-/// The roles, each with the rights of those before it.
+/// The roles in ascending order. Each role includes the permissions of the preceding ones.
 const ROLES: [&str; 4] = ["read", "write", "admin", "peer"];
 
-/// A node and a client for each role, in a cluster that knows them.
+/// Starts a cluster whose roles file has an entry for the node, one client name per role, and the
+/// lines in `extra_roles`.
 async fn with_roles(authority: &Authority, more: &str, change: impl FnOnce(&mut Config)) -> Server {
     let mut config = config();
     change(&mut config);
@@ -47,20 +49,21 @@ async fn with_roles(authority: &Authority, more: &str, change: impl FnOnce(&mut 
     Server::start(config, Roles::ALL).await.unwrap()
 }
 
-/// What becomes of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// Its service has seen it.
+    /// The request reached its service.
     Served,
-    /// The certificate has another role.
+    /// The certificate lacks the required role.
     RoleMissing,
-    /// It came in plain text.
+    /// The request was rejected because it used plaintext.
     PlainText,
-    /// There was no connection: `encrypted.rs` looks at why.
+    /// The connection failed. `encrypted.rs` tests the specific causes.
     NoConnection,
 }
 
-/// What becomes of a call. Its message is none, so that whoever is let in changes nothing.
+/// Makes a gRPC call and returns its outcome. The message is malformed, so an authorized call has
+/// no side effects.
 async fn call(channel: &mut Channel, path: &str) -> Outcome {
     let message = Full::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]));
     let request = http::Request::post(path).header("content-type", "application/grpc");
@@ -77,12 +80,12 @@ async fn call(channel: &mut Channel, path: &str) -> Outcome {
     match header("grpc-status") {
         Some("7") => Outcome::RoleMissing,
         Some("16") => Outcome::PlainText,
-        Some("12") => panic!("nobody serves {path}"),
+        Some("12") => panic!("method {path} is not implemented"),
         _ => Outcome::Served,
     }
 }
 
-/// What becomes of a request over HTTP: `METHOD /path`.
+/// Sends an HTTP request, given as `METHOD /path`, and returns its outcome.
 async fn request(security: &Security, port: &str, what: &str) -> Outcome {
     let Ok(answer) = ask(security, port, what, "?", PATIENCE).await else {
         return Outcome::NoConnection;
@@ -92,16 +95,16 @@ async fn request(security: &Security, port: &str, what: &str) -> Outcome {
         400 if answer.body.contains("takes TLS only") => Outcome::PlainText,
         status => {
             let is_there = status != 405 && (status != 404 || what.contains(NOBODY));
-            assert!(is_there, "there is no {what}: {}", answer.body);
+            assert!(is_there, "route {what} does not exist: {}", answer.body);
             Outcome::Served
         }
     }
 }
 
-/// A service, methods, and the place in [`ROLES`] of the role that they need.
+/// A service, some of its methods, and the index in [`ROLES`] of the role that they require.
 type Row = (String, Vec<String>, usize);
 
-/// The manual's table.
+/// Parses the table of required roles in `docs/SECURITY.md`.
 fn manual() -> Vec<Row> {
     let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/SECURITY.md");
     let manual = std::fs::read_to_string(manual).unwrap();
@@ -115,7 +118,7 @@ fn manual() -> Vec<Row> {
     table.lines().take_while(|line| line.starts_with('|')).map(row).collect()
 }
 
-/// Services on the port of a store. The others are a scheduler's.
+/// The services on a store's port. All others are on the scheduler's port.
 const OF_STORES: [&str; 8] = [
     "tikvpb.Tikv",
     "tinykvpb.TinyKv",
@@ -127,14 +130,14 @@ const OF_STORES: [&str; 8] = [
     "tinykv.internal.TxnExport",
 ];
 
-/// An id and a name that nobody has.
+/// A value that matches no existing ID or name.
 const NOBODY: &str = "987654";
 
-/// What a source of the servers serves over HTTP: methods and paths.
+/// Extracts the HTTP methods and paths from the `.route(...)` calls in a source file.
 fn routes(source: &str) -> Vec<(&'static str, String)> {
     let mut routes = Vec::new();
     for route in source.split(".route(").skip(1) {
-        // What follows the last one of a chain is no part of it.
+        // Ignore any code after the last call in a chain.
         let route = route.split(";\n").next().unwrap().split("\n}").next().unwrap();
         let path = route.split('"').nth(1).unwrap().split('/');
         let path = path.map(|part| if part.starts_with('{') { NOBODY } else { part });
@@ -148,7 +151,7 @@ fn routes(source: &str) -> Vec<(&'static str, String)> {
     routes
 }
 
-/// The same for a scheduler's port and for the status port of a store.
+/// Returns the HTTP routes of the scheduler's port and of the store's status port.
 fn all_routes() -> [Vec<(&'static str, String)>; 2] {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |file: &Path| routes(&std::fs::read_to_string(file).unwrap());
@@ -165,7 +168,7 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
             (method, format!("{prefix}{path}"))
         }));
     }
-    assert!(40 < scheduler.len() && 6 < store.len(), "the sources are read");
+    assert!(40 < scheduler.len() && 6 < store.len(), "too few routes were extracted from the source files");
     [scheduler, store]
 }
 
@@ -178,7 +181,8 @@ async fn every_request_is_served_to_the_certificates_that_the_manual_names_and_t
         CertificateFiles { ca: ca.clone(), ..theirs.issue("peer", Purpose::Client, today()) };
     let expired = today().start - DAY..today().start;
     let with = |files: CertificateFiles| Security::open(files).unwrap();
-    // Who asks, and what he is: nobody, to whom the same happens always, or somebody with a role.
+    // Each caller has a label, TLS settings, and either the rank of its role or the outcome that
+    // all of its requests should have.
     let mut callers = vec![
         ("plain text", Security::default(), Err(Outcome::PlainText)),
         ("none", with(CertificateFiles { ca, ..Default::default() }), Err(Outcome::NoConnection)),
@@ -279,12 +283,12 @@ async fn a_client_does_what_its_name_may_and_hears_what_it_may_not() {
     let error = client("stranger", None).await.unwrap_err();
     assert_eq!(error.code(), Code::RoleMissing, "{error}");
 
-    // Who loses a role loses it at once.
+    // Revoking a role takes effect without reconnecting.
     let file = authority.dir().join("roles.toml");
     let roles = std::fs::read_to_string(&file).unwrap().replace("write = \"write\"\n", "");
     std::fs::write(&file, roles).unwrap();
     let lost = async { while writer.raw().put("a", "b").await.is_ok() {} };
-    tokio::time::timeout(PATIENCE, lost).await.expect("the file is read anew");
+    tokio::time::timeout(PATIENCE, lost).await.expect("roles file should be reloaded");
 }
 
 #[tokio::test]
@@ -342,7 +346,8 @@ async fn a_call_that_a_store_passes_on_has_the_rights_of_whoever_has_sent_it() {
     let more = "orders = \"write orders/\"\n";
     let server = with_roles(&authority, more, |config| config.node.stores = 2).await;
     let stores = server.ready().store_addresses;
-    // The first message says what is wanted, and the method does not.
+    // For `BatchCommands`, the required role depends on the commands in the message instead of on
+    // the method.
     let put = async |name: &str, key: &'static [u8], on_behalf_of: Option<&'static str>| {
         let files = authority.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
@@ -350,7 +355,7 @@ async fn a_call_that_a_store_passes_on_has_the_rights_of_whoever_has_sent_it() {
         let put = RawPutRequest { key: key.into(), value: "v".into(), ..Default::default() };
         let batch = BatchCommandsRequest {
             request_ids: vec![1],
-            requests: vec![One { cmd: Some(Command::RawPut(put)) }],
+            requests: vec![BatchedRequest { cmd: Some(Command::RawPut(put)) }],
             ..Default::default()
         };
         let mut request = Request::new(tokio_stream::iter([batch]));

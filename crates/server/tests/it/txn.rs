@@ -1,4 +1,4 @@
-//! Transactions over the wire, by hand: what a client's two phases come to.
+//! End-to-end tests of two-phase commit, using raw transactional RPCs instead of a client library.
 
 use crate::common::{cluster, cluster_with, context, dial, header, pd, tikv};
 use proto::{
@@ -15,7 +15,7 @@ use server::Server;
 use tonic::transport::Channel;
 use types::{ApiMode, key};
 
-/// A client that has found its region.
+/// A store client with the request context of one region.
 pub(crate) struct Txn {
     pub(crate) client: TikvClient<Channel>,
     pub(crate) context: kvrpcpb::Context,
@@ -26,13 +26,13 @@ pub(crate) fn mutation(op: Op, key: &'static str, value: &'static str) -> Mutati
 }
 
 impl Txn {
-    /// A client of the region that has the user's `key`.
+    /// Returns a client for the region that contains the user key `key`.
     pub(crate) async fn at(server: &Server, key: &[u8]) -> Txn {
         let context = context(server, &key::encode(key)).await;
         Txn { client: tikv(server).await, context }
     }
 
-    /// Sets keys in a transaction.
+    /// Sets `keys` to `value` in one committed transaction.
     pub(crate) async fn put(
         &mut self,
         start: u64,
@@ -89,7 +89,7 @@ impl Txn {
         let context = Some(self.context.clone());
         let request = ScanRequest { context, limit: 10, version, ..ScanRequest::default() };
         let few = self.client.kv_scan(request.clone()).await.unwrap().into_inner();
-        // Long ones take another way.
+        // A scan with a large limit can take a different code path, and must return the same pairs.
         let many = ScanRequest { limit: 1_000, ..request };
         assert_eq!(few.pairs, self.client.kv_scan(many).await.unwrap().into_inner().pairs);
         few.pairs
@@ -103,15 +103,15 @@ async fn two_phases_commit_and_readers_see_moments() {
     let mut txn = Txn { client: tikv(&server).await, context };
     let both = || vec![mutation(Op::Put, "a", "1"), mutation(Op::Put, "b", "2")];
     assert_eq!(txn.prewrite(10, both()).await, []);
-    assert_eq!(txn.prewrite(10, both()).await, [], "again");
-    // Nobody who reads later passes; who reads earlier does.
+    assert_eq!(txn.prewrite(10, both()).await, [], "prewrite should be idempotent");
+    // The lock blocks reads at later timestamps, but not at earlier ones.
     let locked = txn.get(11, "a").await.error.unwrap().locked.unwrap();
     assert_eq!((locked.lock_version, &locked.primary_lock[..]), (10, &b"a"[..]));
     assert!(txn.get(9, "a").await.not_found);
     let pairs = txn.scan(11).await;
     assert!(pairs.len() == 2 && pairs.iter().all(|pair| pair.error.is_some()), "{pairs:?}");
     assert_eq!(txn.commit(10, 20, &["a", "b"]).await.error, None);
-    assert_eq!(txn.commit(10, 20, &["a", "b"]).await.error, None, "again");
+    assert_eq!(txn.commit(10, 20, &["a", "b"]).await.error, None, "commit should be idempotent");
     assert_eq!(txn.get(20, "a").await.value, "1");
     assert!(txn.get(19, "a").await.not_found);
     assert_eq!(txn.scan(u64::MAX).await.len(), 2);
@@ -123,7 +123,7 @@ async fn two_phases_commit_and_readers_see_moments() {
     assert_eq!(txn.commit(30, 31, &["a"]).await.error, None);
     assert!(txn.get(31, "a").await.not_found);
     assert_eq!(txn.get(30, "a").await.value, "1");
-    // A commit of what was never prewritten is refused.
+    // Committing a key that was never prewritten fails.
     let missing = txn.commit(40, 41, &["c"]).await.error.unwrap();
     assert!(missing.txn_lock_not_found.is_some() && !missing.retryable.is_empty());
 }
@@ -151,7 +151,8 @@ async fn reads_say_when_their_values_were_committed_if_they_are_asked() {
     let found = txn.client.kv_batch_get(batch).await.unwrap().into_inner().pairs;
     assert_eq!(found.iter().map(|pair| pair.commit_ts).collect::<Vec<_>>(), [20, 20]);
 
-    // Of a transaction that its client knows to be committed the lock can't say when.
+    // A lock has no commit timestamp, so a read that needs one is blocked even if the client knows
+    // that the transaction has committed.
     assert_eq!(txn.prewrite(40, vec![mutation(Op::Put, "a", "2")]).await, []);
     let context = kvrpcpb::Context { committed_locks: vec![40], ..txn.context.clone() };
     let found = txn.client.kv_get(request(&context, "a")).await.unwrap().into_inner();
@@ -218,7 +219,7 @@ async fn what_a_client_has_left_is_resolved() {
     assert_eq!((resolved.region_error, resolved.error), (None, None));
     assert!(txn.client.kv_scan_lock(scan()).await.unwrap().into_inner().locks.is_empty());
     assert!(txn.get(5001 << 18, "b").await.not_found);
-    // It comes too late.
+    // A prewrite that arrives after the rollback is rejected.
     let late = txn.prewrite(start, vec![mutation(Op::Put, "a", "1")]).await;
     assert!(late[0].conflict.is_some(), "{late:?}");
 }
@@ -228,7 +229,7 @@ async fn one_phase_and_asynchronous_commits_get_a_timestamp_above_every_read() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut txn = Txn { client: tikv(&server).await, context: context.clone() };
-    // Later than anything that was given out, but not by much.
+    // Read at a timestamp slightly ahead of the TSO.
     let asked = pdpb::GetMinTsRequest { header: header(&server) };
     let now = pd(&server).await.get_min_ts(asked).await.unwrap().into_inner().timestamp.unwrap();
     let read_at = ((now.physical + 30_000) as u64) << 18;
@@ -272,7 +273,8 @@ async fn a_cluster_holds_one_kind_of_data() {
     let mut txn = Txn { client, context };
     let refused = txn.prewrite(10, vec![mutation(Op::Put, "a", "1")]).await;
     assert!(refused[0].abort.contains("raw data"), "{refused:?}");
-    // What lies in these column families is not taken for records, and harms nobody.
+    // Raw data in the lock and write column families is not misread as MVCC records, and remains
+    // readable.
     let scanned = txn.scan(u64::MAX).await;
     let why = &scanned[0].error.as_ref().unwrap().abort;
     assert!(why.contains("raw data"), "{scanned:?}");
@@ -286,7 +288,7 @@ async fn the_course_has_its_own_numbers() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut client = TinyKvClient::new(dial(server.ready().store()).await);
-    // 3 is Lock there, and Rollback in TiKV.
+    // Op 3 means Lock in the TinyKV course's protocol, but Rollback in TiKV's.
     let prewrite = PrewriteRequest {
         context: Some(context.clone()),
         mutations: vec![Mutation { op: 3, key: "a".into(), ..Mutation::default() }],
@@ -323,9 +325,9 @@ async fn a_commit_of_what_was_never_prewritten_is_an_error_unless_the_course_is_
         let answer = course.kv_commit(commit.clone()).await.unwrap().into_inner();
         assert_eq!((answer.error.is_none(), answer.region_error), (pleases, None));
         let answer = tikv(&server).await.kv_commit(commit).await.unwrap().into_inner();
-        let error = answer.error.expect("TiKV's family knows no such switch");
+        let error = answer.error.expect("the compat setting should not affect the TiKV service");
         assert!(error.txn_lock_not_found.is_some() && !error.retryable.is_empty(), "{error:?}");
-        // Nothing was written, in either case.
+        // Nothing was written in either case.
         let mut txn = Txn { client: tikv(&server).await, context };
         assert!(txn.get(u64::MAX, "a").await.not_found);
     }
@@ -339,7 +341,8 @@ async fn a_transaction_that_would_not_fit_into_the_log_is_refused_by_its_size() 
         key: number.to_be_bytes().to_vec().into(),
         ..mutation(Op::Put, "", "v")
     };
-    // 1.5 MiB, which would become 800 MiB of locks.
+    // The request is 1.5 MiB, but each lock repeats the 8 KiB primary key, which adds up to 800
+    // MiB.
     let request = PrewriteRequest {
         context: Some(txn.context.clone()),
         mutations: (0..100_000).map(put).collect(),

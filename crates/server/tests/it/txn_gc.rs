@@ -1,4 +1,5 @@
-//! Removal of old versions under the scheduler's safe point, and what is refused for it.
+//! Tests of MVCC GC below the scheduler's safe point, and of the requests that are rejected as a
+//! result.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::{
 
 const TOO_OLD: &str = "GC life time is shorter than transaction duration";
 
-/// Commit timestamps of the records of a key.
+/// Returns the commit timestamps of a key's write records.
 async fn versions(txn: &mut Txn, key: &'static str) -> Vec<u64> {
     let request = MvccGetByKeyRequest { context: Some(txn.context.clone()), key: key.into() };
     let found = txn.client.mvcc_get_by_key(request).await.unwrap().into_inner();
@@ -34,7 +35,7 @@ async fn set_safe_point(server: &Server, safe_point: u64) {
     assert_eq!(answer.new_safe_point, safe_point);
 }
 
-/// Three versions of `a` and `b`; `c` is deleted after its first; `d` was rolled back.
+/// Writes three versions of `a` and `b`, a put and a delete of `c`, and a rollback of `d`.
 async fn some(txn: &mut Txn) {
     for (start, value) in [(10, "1"), (20, "2"), (30, "3")] {
         txn.put(start, start + 1, &["a", "b"], value).await;
@@ -51,7 +52,8 @@ async fn some(txn: &mut Txn) {
     assert_eq!(txn.client.kv_batch_rollback(rollback).await.unwrap().into_inner().error, None);
 }
 
-/// Once the last key of a pass is clean the others are.
+/// Waits for a GC pass to finish. `d` is the last key, so all others are done once it has been
+/// collected.
 async fn until_collected(txn: &mut Txn) {
     while !versions(txn, "d").await.is_empty() {}
 }
@@ -79,7 +81,7 @@ async fn versions_under_the_safe_point_go_and_reads_below_it_are_refused() {
         assert!(refused.abort.contains(TOO_OLD), "{refused:?}");
     }
     assert_eq!(versions(&mut txn, "c").await, [0; 0]);
-    // A scan and a batch say it in a pair too: some clients look nowhere else.
+    // Scans and batch gets also report the error in a pair, because some clients check only there.
     let pairs = txn.scan(24).await;
     assert!(pairs[0].error.as_ref().unwrap().abort.contains(TOO_OLD), "{pairs:?}");
     let batch = BatchGetRequest {
@@ -90,7 +92,8 @@ async fn versions_under_the_safe_point_go_and_reads_below_it_are_refused() {
     };
     let pairs = txn.client.kv_batch_get(batch).await.unwrap().into_inner().pairs;
     assert!(pairs[0].error.as_ref().unwrap().abort.contains(TOO_OLD), "{pairs:?}");
-    // A prewrite that was rolled back and comes late finds no record of it, and is refused all the same.
+    // A late prewrite of a rolled-back transaction is still rejected, even though GC has removed
+    // its rollback record.
     for start in [16, 25] {
         let refused = txn.prewrite(start, vec![mutation(Op::Put, "d", "late")]).await;
         assert!(refused[0].abort.contains(TOO_OLD), "{refused:?}");
@@ -180,12 +183,13 @@ async fn a_timestamp_that_was_not_given_out_moves_nobody() {
         let refused = txn.client.kv_scan_lock(scan).await.unwrap().into_inner().error.unwrap();
         assert!(refused.abort.contains(FUTURE), "{refused:?}");
     }
-    // "The newest" is to read at, and not to write at.
+    // The maximum timestamp is valid for reads, but not for writes.
     let refused = txn.prewrite(u64::MAX, vec![mutation(Op::Put, "a", "1")]).await;
     assert!(refused[0].abort.contains(FUTURE), "{refused:?}");
     let refused = txn.commit(10, u64::MAX, &["a"]).await.error.unwrap();
     assert!(refused.abort.contains(FUTURE), "{refused:?}");
-    // The newest there is, and what the scheduler may have given out on another way.
+    // Reads are allowed at the maximum timestamp, and slightly in the future, since the scheduler
+    // may have issued that timestamp to another client.
     assert!(txn.get(u64::MAX, "a").await.not_found);
     assert!(txn.get(seconds(30), "a").await.not_found);
     let one_phase = PrewriteRequest {
@@ -202,13 +206,13 @@ async fn a_timestamp_that_was_not_given_out_moves_nobody() {
     let at = committed.one_pc_commit_ts;
     assert!(seconds(30) < at && at < seconds(120), "{at}");
 
-    // A safe point in the future removes nothing, and no read is refused for it.
+    // GC with a safe point in the future removes nothing and does not cause reads to be rejected.
     txn.put(at, at + 1, &["a"], "2").await;
     let storage = server.storage().unwrap();
     for far in [u64::MAX - 1, u64::MAX] {
         let mut pass = VersionCollection::new(storage, TimeStamp(far));
         let refused = loop {
-            assert!(!pass.is_finished(), "there is something to remove");
+            assert!(!pass.is_finished(), "GC pass should fail before it finishes");
             if let Err(error) = pass.step(storage).await {
                 break error;
             }

@@ -1,4 +1,4 @@
-//! What concerns ranges of keys, over the wire: KvDeleteRange, UnsafeDestroyRange, SplitRegion.
+//! End-to-end tests of range operations: `KvDeleteRange`, `UnsafeDestroyRange` and `SplitRegion`.
 
 use proto::{
     kvrpcpb::{
@@ -42,9 +42,9 @@ async fn a_deleted_range_has_neither_versions_nor_locks() {
         let found: Vec<_> = pairs.iter().map(|pair| (&pair.key[..], &pair.value[..])).collect();
         assert_eq!(found, [(&b"a"[..], value.as_bytes()), (b"c", value.as_bytes())]);
     }
-    assert!(txn.get(100, "bb").await.not_found, "its lock is gone");
+    assert!(txn.get(100, "bb").await.not_found, "the lock in the deleted range should be removed");
 
-    // Through BatchCommands, and everything.
+    // Delete all keys, this time through `BatchCommands`.
     let delete = Request { cmd: Some(Cmd::DeleteRange(range("", ""))) };
     let batch = BatchCommandsRequest {
         requests: vec![delete],
@@ -56,7 +56,7 @@ async fn a_deleted_range_has_neither_versions_nor_locks() {
     let answer = answers.message().await.unwrap().unwrap();
     assert_eq!(answer.request_ids, [7]);
     let Some(Reply::DeleteRange(answer)) = &answer.responses[0].cmd else {
-        panic!("{answer:?} is another answer")
+        panic!("unexpected response: {answer:?}")
     };
     assert_eq!((&answer.error[..], answer.region_error.as_ref()), ("", None));
     assert!(txn.scan(100).await.is_empty());
@@ -78,13 +78,13 @@ async fn a_destroyed_range_is_gone_whatever_was_in_it() {
     assert_eq!(txn.scan(100).await.len(), 1);
 }
 
-/// The user's keys at which regions begin.
+/// Returns the start key of each region, decoded to a user key.
 fn starts(response: &SplitRegionResponse) -> Vec<Vec<u8>> {
     let start = |region: &proto::metapb::Region| {
         if region.start_key.is_empty() {
             Vec::new()
         } else {
-            key::decode_exact(&region.start_key).expect("a transactional key")
+            key::decode_exact(&region.start_key).expect("start key should be an encoded transactional key")
         }
     };
     response.regions.iter().map(start).collect()
@@ -105,12 +105,13 @@ async fn a_region_is_split_at_the_keys_of_users() {
         txn.client.split_region(split(&before, &["x", "m", "x"])).await.unwrap().into_inner();
     assert_eq!((answer.region_error.as_ref(), answer.errors.len()), (None, 0));
     assert_eq!(starts(&answer), [&b""[..], b"m", b"x"]);
-    assert_eq!((&answer.left, &answer.right), (&None, &None), "there are three");
+    assert_eq!((&answer.left, &answer.right), (&None, &None), "left and right should be unset for a three-way split");
     let version = |region: &proto::metapb::Region| region.region_epoch.unwrap().version;
     assert!(answer.regions.iter().all(|region| version(region) == 3), "{answer:?}");
     assert_eq!(answer.regions[0].id, before.region_id);
 
-    // Who comes with the old epoch hears of all of them; the scheduler knows them too.
+    // A request with the old epoch gets all three regions in the error. The scheduler also knows
+    // about them.
     let stale = txn.client.split_region(split(&before, &["b"])).await.unwrap().into_inner();
     let current = stale.region_error.unwrap().epoch_not_match.unwrap().current_regions;
     assert_eq!(current.len(), 3);
@@ -121,7 +122,8 @@ async fn a_region_is_split_at_the_keys_of_users() {
     }
     assert_eq!(last.get(11, "z").await.value, "1");
 
-    // The old field; two regions are left and right. The first key of a region is passed over.
+    // Use the deprecated `split_key` field. A two-way split also sets `left` and `right`. Splitting
+    // at a region's start key is a no-op.
     let old = SplitRegionRequest {
         context: Some(last.context.clone()),
         split_key: "y".into(),
@@ -139,7 +141,8 @@ async fn a_region_is_split_at_the_keys_of_users() {
     assert!(outside.region_error.unwrap().key_not_in_region.is_some());
     let empty = last.client.split_region(split(&context, &[])).await.unwrap().into_inner();
     assert!(empty.errors[0].abort.contains("empty key"), "{empty:?}");
-    // Requests that begin there would be refused.
+    // An oversized split key is rejected, because requests that start at that key would be rejected
+    // too.
     let long = SplitRegionRequest {
         split_keys: vec![vec![b'x'; limits::KEY_BYTES_MAX + 1].into()],
         ..split(&context, &[])

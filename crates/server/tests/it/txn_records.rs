@@ -1,4 +1,5 @@
-//! Transactional records over the wire, as they lie there: MvccGetByKey, MvccGetByStartTs, ScanLock, PhysicalScanLock.
+//! End-to-end tests of the RPCs that expose MVCC records: `MvccGetByKey`, `MvccGetByStartTs`,
+//! `ScanLock` and `PhysicalScanLock`.
 
 use proto::kvrpcpb::{
     LockInfo, MvccGetByKeyRequest, MvccGetByStartTsRequest, MvccInfo, MvccLock, MvccValue,
@@ -15,11 +16,11 @@ use crate::{
 const LONG: &str = const {
     match std::str::from_utf8(&[b'l'; 300]) {
         Ok(text) => text,
-        Err(_) => panic!("it is text"),
+        Err(_) => panic!("ASCII bytes should be valid UTF-8"),
     }
 };
 
-/// `a` has two versions and a lock, `b` was rolled back by hand, `c` has nothing.
+/// Writes two versions and a lock for `a`, one version and a rollback for `b`, and nothing for `c`.
 async fn some(txn: &mut Txn) {
     txn.put(10, 20, &["a"], LONG).await;
     txn.put(30, 40, &["a", "b"], "short").await;
@@ -154,7 +155,7 @@ async fn locks_are_listed_by_range_version_and_limit_and_resolved_by_transaction
         }
     }
 
-    // One is committed, one rolled back, the third is another's.
+    // Commit the first transaction, roll back the second, and leave the third locked.
     let infos =
         [(10, 15), (20, 0)].map(|(txn, status)| TxnInfo { txn, status, ..TxnInfo::default() });
     let resolve = ResolveLockRequest {

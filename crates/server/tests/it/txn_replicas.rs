@@ -1,4 +1,5 @@
-//! Reads of transactions at every replica: of the past without asking anybody, of the present after the leader was asked.
+//! Tests of transactional reads on any replica. Stale reads are served locally, while replica reads
+//! first check with the leader.
 
 use std::time::Duration;
 
@@ -20,18 +21,19 @@ use crate::{
     txn::{Txn, mutation},
 };
 
-/// A peer of the one region, and its store.
+/// A peer of the cluster's only region, and a client for its store.
 struct Replica {
     client: TikvClient<Channel>,
     peer: metapb::Peer,
 }
 
-/// Three stores that keep nothing, each with a replica of the one region; they look for resolved timestamps so often.
+/// Starts three in-memory stores, each with a replica of the only region. `interval` is the
+/// resolved-ts advance interval, where zero disables advancing.
 async fn three(interval: Duration) -> (Server, Vec<Replica>) {
     let server = cluster_with(ApiMode::V1, |config| {
         config.node.stores = 3;
         config.resolved_ts.advance_ts_interval = interval;
-        // The first store leads, and goes on leading.
+        // Keep the leader on the first store.
         config.schedule.leader_schedule_limit = 0;
     })
     .await;
@@ -55,7 +57,7 @@ async fn three(interval: Duration) -> (Server, Vec<Replica>) {
     (server, replicas)
 }
 
-/// A timestamp later than all that were given out.
+/// Fetches a new timestamp from the TSO.
 async fn now(server: &Server) -> u64 {
     let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
     let stream = pd(server).await.tso(tokio_stream::iter([request])).await;
@@ -65,7 +67,7 @@ async fn now(server: &Server) -> u64 {
 }
 
 impl Replica {
-    /// The context of a read at this replica.
+    /// Returns the context for a stale read or a replica read on this replica.
     fn at(&self, leader: &kvrpcpb::Context, stale_read: bool) -> Option<kvrpcpb::Context> {
         let peer = Some(self.peer);
         let context = kvrpcpb::Context { peer, stale_read, ..leader.clone() };
@@ -82,7 +84,7 @@ impl Replica {
         self.client.kv_get(request).await.unwrap().into_inner()
     }
 
-    /// Reads the past, as soon as it is there.
+    /// Performs a stale read, retrying until the replica's safe timestamp reaches `version`.
     async fn get_past(
         &mut self,
         leader: &kvrpcpb::Context,
@@ -92,7 +94,7 @@ impl Replica {
         loop {
             let got = self.get(self.at(leader, true), key, version).await;
             let Some(error) = &got.region_error else { return got };
-            let not_ready = error.data_is_not_ready.as_ref().expect("nothing else is wrong");
+            let not_ready = error.data_is_not_ready.as_ref().expect("the only region error should be DataIsNotReady");
             assert!(not_ready.safe_ts < version, "{not_ready:?}");
         }
     }
@@ -124,7 +126,7 @@ async fn the_scheduler_says_up_to_where_replicas_show_the_past() {
     assert_eq!((&all["is_real_time"], stores.len()), (&true.into(), replicas.len()));
     for (id, ts) in stores {
         let ts = ts.as_u64().unwrap();
-        assert_eq!(ts != u64::MAX, *id == leader, "{all}: only {leader} leads a region");
+        assert_eq!(ts != u64::MAX, *id == leader, "only store {leader} should report a resolved timestamp: {all}");
     }
     let one = get(&format!("?scope={leader},77")).await;
     assert_eq!(one["stores_min_resolved_ts"]["77"], u64::MAX);
@@ -168,7 +170,8 @@ async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
         while replica.safe_ts().await < later {}
     }
 
-    // A lock may become anything later, and nothing before.
+    // A pending lock can commit only after its start timestamp, so the safe timestamp advances to
+    // there and stops.
     let start = now(&server).await;
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "3")]).await, []);
     let between = now(&server).await;
@@ -177,7 +180,7 @@ async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
         assert_eq!(replica.get(replica.at(&leader, true), "a", start).await.value, "2");
         let got = replica.get(replica.at(&leader, true), "a", between).await;
         match replica.peer == leader.peer.unwrap() {
-            // Its leader answers as always.
+            // The leader serves the request as a normal read.
             true => assert!(got.error.unwrap().locked.is_some()),
             false => {
                 let error = got.region_error.unwrap().data_is_not_ready.unwrap();
@@ -196,7 +199,8 @@ async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
 
 #[tokio::test]
 async fn nobody_commits_in_the_past_of_a_read_at_a_follower() {
-    // Whoever looks for resolved timestamps would tell the leader of later ones.
+    // Disable resolved-ts, which would also advance the leader's max timestamp and mask the effect
+    // of the reads.
     let (server, mut replicas) = three(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     let leader = txn.context.clone();
@@ -215,13 +219,13 @@ async fn nobody_commits_in_the_past_of_a_read_at_a_follower() {
         };
         let one = txn.client.kv_prewrite(request).await.unwrap().into_inner();
         assert!(one.errors.is_empty() && read_at < one.one_pc_commit_ts, "{one:?}");
-        // What is committed is there at once, as of its timestamp.
+        // The write is immediately visible on the replica at its commit timestamp.
         let after = replica.get(replica.at(&leader, false), "a", one.one_pc_commit_ts).await;
         assert_eq!((after.region_error, &after.value[..]), (None, &b"1"[..]));
-        // Nobody knows up to where commits are over.
+        // The safe timestamp stays at zero because resolved-ts is disabled.
         assert_eq!(replica.safe_ts().await, 0);
     }
-    // A lock is met at a follower as well.
+    // Reads on a follower also encounter locks.
     let start = now(&server).await;
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "2")]).await, []);
     let later = now(&server).await;
@@ -231,7 +235,7 @@ async fn nobody_commits_in_the_past_of_a_read_at_a_follower() {
     }
 }
 
-/// Raw data have one version: who would take an old one gets the present one.
+/// Raw keys have only one version, so a stale read returns the current value.
 #[tokio::test]
 async fn a_stale_read_of_raw_data_is_one_of_the_present() {
     let (server, mut replicas) = three(Duration::from_secs(1)).await;
@@ -251,7 +255,7 @@ async fn a_stale_read_of_raw_data_is_one_of_the_present() {
     }
 }
 
-/// Has the region led by another store.
+/// Transfers the region's leadership to store `to`, and waits until the scheduler reports it.
 async fn transfer(server: &Server, region_id: u64, to: u64) {
     let order =
         format!(r#"{{"name":"transfer-leader","region_id":{region_id},"to_store_id":{to}}}"#);
@@ -277,13 +281,13 @@ async fn old_versions_go_too_where_a_region_comes_back_after_its_turn() {
     while !pass.is_finished() {
         removed += pass.step(storage).await.unwrap();
     }
-    assert_eq!(removed, 0, "somebody else leads it");
+    assert_eq!(removed, 0, "GC should skip a region that another store leads");
     transfer(&server, region, own).await;
     while removed == 0 {
         pass.look_again(storage);
         removed += pass.step(storage).await.unwrap();
     }
-    // Once is enough.
+    // A region that has been collected is not revisited.
     while !pass.is_finished() {
         pass.step(storage).await.unwrap();
     }
@@ -300,7 +304,8 @@ async fn a_store_that_has_only_followed_destroys_the_right_keys() {
     for replica in &mut replicas {
         let context = replica.at(&txn.context, false);
         assert_eq!(replica.get(context.clone(), KEY, 100).await.value, "1");
-        // Taken for raw ones, these bounds would leave the key out: it is stored with a byte behind each eight.
+        // If these bounds were treated as raw keys, they would miss the key, whose encoding has a
+        // marker byte after every eight bytes.
         let destroy = UnsafeDestroyRangeRequest {
             start_key: "table-0001".into(),
             end_key: "table-0002".into(),

@@ -1,4 +1,4 @@
-//! The effects that each role can have on safe points, GC barriers and regions.
+//! Tests of how each role can affect safe points, GC barriers and regions.
 
 use proto::{
     etcdserverpb::{PutRequest, kv_client::KvClient},
@@ -63,7 +63,7 @@ fn assert_denied<T: std::fmt::Debug>(result: Result<T, Status>) {
     );
 }
 
-/// Tries every way to move the safe points to `target`.
+/// Tries to advance the safe points to `target` through every available API, ignoring errors.
 async fn move_safe_points(rig: &Rig, who: &str, target: u64) {
     let (mut pd, header) = (rig.pd(who), || rig.header());
     let _ = update_service(rig, who, "gc_worker", i64::MAX, target).await;
@@ -147,7 +147,7 @@ async fn a_gc_barrier_belongs_to_the_certificate_that_set_it() {
         assert_eq!(barriers(&rig).await, []);
     }
 
-    // After an admin has removed a barrier, its name is free.
+    // Once an admin has removed a barrier, any writer can reuse its name.
     set_barrier(&rig, "backup", "cdc", at).await.unwrap();
     assert_eq!(rig.http("DELETE /pd/api/v1/gc/safepoint/cdc", "").await.0, 200);
     set_barrier(&rig, "write", "cdc", at).await.unwrap();

@@ -1,4 +1,5 @@
-//! A cluster with roles in which `orders/` and `accounts/` are led by different stores, and clients that send single requests.
+//! A test cluster with roles, in which `orders/` and `accounts/` have their leaders on different
+//! stores. Includes helpers that send single requests as a given certificate name.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -9,7 +10,7 @@ use proto::{
     pdpb::{self, pd_client::PdClient},
     tikvpb::{
         BatchCommandsRequest,
-        batch_commands_request::{Request as One, request::Cmd as Command},
+        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
         batch_commands_response::response::Cmd as Reply,
         tikv_client::TikvClient,
     },
@@ -24,18 +25,18 @@ use types::{ApiMode, Bytes, KeyRange, key};
 use super::with_roles;
 use crate::encrypted::{Authority, PATIENCE, today};
 
-/// The certificate names that exist besides one for each role.
+/// Extra entries for the roles file, in addition to the one name per role.
 const NAMES: &str = "reports = \"read orders/\"\norders = \"write orders/\"\nbackup = \"write\"\n";
 
-/// One minute as a difference of timestamps.
+/// One minute, as a timestamp delta.
 pub(super) const MINUTE: u64 = 60_000 << 18;
 
-/// How a request reaches a store.
+/// The RPC path that a request is sent through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Via {
     Unary,
     Batch,
-    /// `tinykvpb.TinyKv`. Requests that it lacks are sent as unary calls.
+    /// The `tinykvpb.TinyKv` service. Commands that it lacks are sent as unary TiKV calls.
     Course,
 }
 
@@ -43,7 +44,7 @@ pub(super) struct Rig {
     authority: Authority,
     pub(super) server: Server,
     admin: Client,
-    /// What precedes a key's name: nothing, or the prefix of a keyspace.
+    /// The keyspace prefix of all keys, or empty for API v1.
     keyspace: &'static [u8],
     routes: Mutex<BTreeMap<Vec<u8>, (Context, String)>>,
     securities: Mutex<BTreeMap<String, Security>>,
@@ -63,7 +64,7 @@ macro_rules! call {
 }
 pub(super) use call;
 
-/// Defines the operations that depend on the kind of a command.
+/// Generates the helper functions that dispatch on the command type.
 macro_rules! commands {
     ($($variant:ident: $method:ident,)*) => {
         fn set_context(command: &mut Command, context: Context) {
@@ -108,7 +109,7 @@ commands! {
 }
 
 async fn batch(channel: Channel, command: Command) -> Result<Reply, Status> {
-    let requests = vec![One { cmd: Some(command) }];
+    let requests = vec![BatchedRequest { cmd: Some(command) }];
     let batch = BatchCommandsRequest { request_ids: vec![1], requests, ..Default::default() };
     let mut responses =
         TikvClient::new(channel).batch_commands(tokio_stream::iter([batch])).await?.into_inner();
@@ -143,17 +144,17 @@ async fn course(channel: Channel, command: Command) -> Result<Reply, Status> {
 }
 
 impl Rig {
-    /// An API v1 cluster.
+    /// Starts an API v1 cluster.
     pub(super) async fn v1() -> Rig {
         Rig::start(ApiMode::V1, b"").await
     }
 
-    /// An API v2 cluster whose keys are in the default keyspace.
+    /// Starts an API v2 cluster whose keys are in the default keyspace.
     pub(super) async fn v2() -> Rig {
         Rig::start(ApiMode::V2, b"x\0\0\0").await
     }
 
-    /// An API v2 cluster whose keys are in another keyspace.
+    /// Starts an API v2 cluster whose keys are in a non-default keyspace.
     pub(super) async fn v2_keyspace() -> Rig {
         Rig::start(ApiMode::V2, b"x\0\0\x07").await
     }
@@ -169,11 +170,12 @@ impl Rig {
         let admin = Client::with_security([scheduler], Options::default(), security).await.unwrap();
         let (routes, securities, channels) = Default::default();
         let rig = Rig { authority, server, admin, keyspace, routes, securities, channels };
-        tokio::time::timeout(PATIENCE, rig.place_regions()).await.expect("the regions are placed");
+        tokio::time::timeout(PATIENCE, rig.place_regions()).await.expect("region leaders should move to their stores in time");
         rig
     }
 
-    /// Has one store lead the first region and `accounts/`, and the other store `orders/`.
+    /// Moves the leaders of the first region and of `accounts/` to one store, and the leader of
+    /// `orders/` to the other.
     async fn place_regions(&self) {
         assert_eq!(
             self.http("POST /pd/api/v1/config/schedule", r#"{"leader-schedule-limit": 0}"#).await.0,
@@ -194,7 +196,7 @@ impl Rig {
                 let operator = format!(
                     r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{to}}}"#
                 );
-                // This fails until the store has a replica.
+                // The transfer fails until the target store has a replica.
                 self.http("POST /pd/api/v1/operators", &operator).await;
             }
         }
@@ -207,7 +209,7 @@ impl Rig {
         (response.status, response.body)
     }
 
-    /// The request key for `name`.
+    /// Returns `name` with the keyspace prefix prepended.
     pub(super) fn key(&self, name: &str) -> Bytes {
         [self.keyspace, name.as_bytes()].concat().into()
     }
@@ -240,7 +242,7 @@ impl Rig {
         crate::common::header(&self.server)
     }
 
-    /// The context for `key` and the address of its leader.
+    /// Returns the request context for `key` and the address of its region's leader.
     pub(super) async fn route(&self, key: &[u8]) -> (Context, String) {
         let start = if key.is_empty() { Bytes::new() } else { key::encode(key) };
         loop {
@@ -270,7 +272,7 @@ impl Rig {
         }
     }
 
-    /// Sends `command` to the leader for `key`, and repeats it after region errors.
+    /// Sends `command` to the leader of the region that contains `key`, retrying on region errors.
     pub(super) async fn send(
         &self,
         who: &str,
@@ -309,10 +311,10 @@ impl Rig {
                 self.routes.lock().unwrap().remove(key);
             }
         };
-        tokio::time::timeout(PATIENCE, Box::pin(attempts)).await.expect("region errors end")
+        tokio::time::timeout(PATIENCE, Box::pin(attempts)).await.expect("request should stop getting region errors")
     }
 
-    /// Everything that is stored for `key`.
+    /// Returns all MVCC records for `key`.
     pub(super) async fn records(&self, key: &Bytes) -> MvccInfo {
         loop {
             let (context, address) = self.route(key).await;
@@ -325,7 +327,7 @@ impl Rig {
     }
 }
 
-/// A prewrite of one key.
+/// Builds a prewrite request for one key.
 pub(super) fn prewrite(
     key: &Bytes,
     primary: &Bytes,
@@ -341,7 +343,7 @@ pub(super) fn prewrite(
     }
 }
 
-/// A request for one pessimistic lock.
+/// Builds a pessimistic lock request for one key.
 pub(super) fn lock(
     key: &Bytes,
     primary: &Bytes,

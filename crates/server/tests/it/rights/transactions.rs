@@ -1,4 +1,5 @@
-//! The effects that restricted callers can have on other clients' transactions, and what they learn about them.
+//! Tests of how restricted callers can affect other clients' transactions, and of what they can
+//! learn about them.
 
 use proto::{
     deadlock::{WaitForEntriesRequest, deadlock_client::DeadlockClient},
@@ -14,11 +15,11 @@ use types::Bytes;
 
 use super::rig::{MINUTE, Rig, Via, call, lock, prewrite};
 
-/// TTLs for transactions that began ten minutes ago.
+/// Lock TTLs that make a transaction started ten minutes ago live or expired.
 const LIVE: u64 = 3_600_000;
 const EXPIRED: u64 = 1_000;
 
-/// How far a transaction has come at one key.
+/// A transaction's progress on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -30,7 +31,7 @@ enum Step {
 }
 use Step::{Async, Committed, Locked, Nothing, Prewritten};
 
-/// A transaction of a client with the role `write`.
+/// A transaction started by a client with the `write` role.
 #[derive(Debug)]
 struct Txn {
     start_ts: u64,
@@ -38,7 +39,8 @@ struct Txn {
     secondary: Bytes,
 }
 
-/// Starts a transaction on two new keys with the given prefixes, and takes the given steps.
+/// Starts a transaction on two new keys with the given prefixes, and advances each key to the given
+/// step.
 async fn begin(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
     let start_ts = rig.now().await - 10 * MINUTE;
     let [primary, secondary] = prefixes.map(|prefix| rig.key(&format!("{prefix}{start_ts}")));
@@ -79,7 +81,8 @@ async fn records(rig: &Rig, txn: &Txn) -> [MvccInfo; 2] {
     [rig.records(&txn.primary).await, rig.records(&txn.secondary).await]
 }
 
-/// Every request that could end the transaction `start_ts` at `key`, with false claims about the time and the outcome.
+/// Returns every kind of request that could resolve the transaction `start_ts` at `key`, with false
+/// claims about the current time and the outcome.
 fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
     let (keys, start_version, soon) = (vec![key.clone()], start_ts, now + MINUTE / 2);
     let mut commands = Vec::new();
@@ -149,13 +152,14 @@ fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
     commands
 }
 
-/// Fails if `response` names a key of `accounts/`.
+/// Panics if `response` contains a key under `accounts/`.
 fn assert_no_foreign_key(response: &impl std::fmt::Debug) {
     let text = format!("{response:?}");
     assert!(!text.contains("accounts/"), "{text}");
 }
 
-/// The matrix: callers, transports and requests against live transactions in every state.
+/// Sends every request from every caller to live transactions in every state, and asserts that none
+/// of them changes.
 async fn live_transactions_stay_untouched(rig: Rig, callers: &[(&str, Via)]) {
     for prefixes in [["accounts/", "orders/"], ["orders/", "accounts/"]] {
         for steps in [
@@ -212,7 +216,8 @@ async fn false_claims_do_not_change_the_outcome_of_a_dead_transaction() {
         ([Prewritten(EXPIRED), Prewritten(EXPIRED)], ""),
     ] {
         for who in ["read", "orders"] {
-            // Each request gets the first move against a transaction of its own.
+            // Use a fresh transaction for each request, so that the request is the first to touch
+            // it.
             for (nth, command) in false_claims(&Bytes::new(), 0, 0).into_iter().enumerate() {
                 let is_for_readers = matches!(
                     command,
@@ -271,14 +276,15 @@ async fn resolving_get(rig: &Rig, who: &str, key: &Bytes) -> Bytes {
     found.value
 }
 
-/// Dead transactions, and the value that their keys have afterwards.
+/// States of dead transactions, each with the value that its keys have after resolution.
 const DEAD: [([Step; 2], Option<&str>); 6] = [
     ([Committed, Prewritten(EXPIRED)], Some("new")),
     ([Prewritten(EXPIRED), Prewritten(EXPIRED)], None),
     ([Nothing, Prewritten(EXPIRED)], None),
     ([Locked(EXPIRED), Prewritten(EXPIRED)], None),
     ([Async(EXPIRED), Async(EXPIRED)], Some("new")),
-    // It fell back to two-phase commit, and never committed its primary.
+    // This transaction fell back from async commit to two-phase commit, and never committed its
+    // primary.
     ([Async(EXPIRED), Prewritten(EXPIRED)], None),
 ];
 
@@ -307,7 +313,7 @@ async fn restricted_clients_resolve_the_locks_of_dead_transactions() {
                     value.unwrap_or_default()
                 );
             }
-            // The primary is the caller's key, and the secondary that decides is not.
+            // The caller can access the primary, but not the secondary that determines the outcome.
             for (steps, value) in
                 [([Async(EXPIRED); 2], Some("new")), ([Async(EXPIRED), Nothing], None)]
             {
@@ -327,7 +333,8 @@ async fn older_ways_to_resolve_a_lock_work_for_restricted_clients() {
     let rig = Rig::v1().await;
     for who in ["read", "reports"] {
         for (steps, value) in DEAD {
-            // client-rust calls Cleanup. An older store may have shown the real primary.
+            // client-rust calls `Cleanup`. Also check the real primary key, which an older store
+            // may have revealed.
             let Txn { start_ts: start_version, primary, secondary } =
                 begin(&rig, ["accounts/", "orders/"], steps).await;
             let met = call!(rig, who, &secondary, Get(get(&secondary, rig.now().await)));
@@ -398,7 +405,8 @@ async fn a_client_with_a_prefix_sees_no_other_keys() {
         let request = MvccGetByKeyRequest { context: Some(context), key: key.clone() };
         assert_no_foreign_key(&store.mvcc_get_by_key(request).await.unwrap());
 
-        // The lock's primary reports a live transaction, and false claims about it change nothing.
+        // Checking the lock's primary reports a live transaction, and false claims about it change
+        // nothing.
         let before = records(&rig, &txn).await;
         let met =
             call!(rig, "reports", &key, Get(get(&key, version))).error.unwrap().locked.unwrap();
@@ -418,7 +426,7 @@ async fn a_client_with_a_prefix_sees_no_other_keys() {
         assert_eq!(records(&rig, &txn).await, before);
     }
 
-    // A transaction without a lock below the prefix is none of the caller's business.
+    // The caller may not query a transaction that has no lock within its prefix.
     let txn = begin(&rig, ["accounts/", "accounts/2/"], [Committed, Prewritten(EXPIRED)]).await;
     let check = CheckTxnStatusRequest {
         primary_key: txn.primary.clone(),
@@ -438,7 +446,8 @@ async fn a_writer_with_a_prefix_ends_transactions_that_are_confined_to_it() {
     let request = commit(&txn.primary, txn.start_ts, rig.now().await);
     assert_eq!(call!(rig, "orders", &txn.primary, Commit(request)).error, None);
 
-    // It also gets past the pessimistic lock of a dead transaction that has other keys.
+    // The writer can also resolve the pessimistic lock of a dead transaction that has keys outside
+    // the prefix.
     let dead = begin(&rig, ["accounts/", "orders/"], [Locked(EXPIRED); 2]).await;
     let mut txn = client.txn().begin_pessimistic().await.unwrap();
     txn.put(format!("orders/{}", dead.start_ts), "x").await.unwrap();
@@ -482,7 +491,8 @@ async fn a_restricted_read_in_the_future_does_not_delay_other_commits() {
     assert!(0 < commit_ts && commit_ts <= rig.now().await);
 }
 
-/// The store that leads `accounts/` is the deadlock detector, so the wait for a key of `orders/` crosses the network.
+/// The store that leads `accounts/` runs the deadlock detector, so a wait on an `orders/` key is
+/// reported over the network.
 #[tokio::test]
 async fn a_wait_chain_has_the_tags_of_requests_on_all_stores_and_no_foreign_keys() {
     let rig = Rig::v1().await;

@@ -1,4 +1,4 @@
-//! TinySQL's client of the scheduler and the stores: how it starts, how it finds regions, and what it makes of their errors.
+//! Emulates TinySQL's scheduler and store client: startup, region lookup and region error handling.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -20,32 +20,32 @@ use types::{KeyRange, key};
 
 use crate::common::dial;
 
-/// What a session knows of the cluster.
+/// A SQL session, with its connections and region cache.
 pub(super) struct Sql {
     cluster_id: u64,
     scheduler: Channel,
     timestamps: (mpsc::UnboundedSender<pdpb::TsoRequest>, Streaming<pdpb::TsoResponse>),
     stores: HashMap<u64, Channel>,
     regions: Vec<Region>,
-    /// How often a region was not what it had been.
+    /// Number of region errors received.
     pub(super) moves: usize,
 }
 
-/// A region, by the keys of users.
+/// A cached region, with its range decoded to user keys.
 #[derive(Clone, Debug)]
 pub(super) struct Region {
     meta: metapb::Region,
     pub(super) range: KeyRange,
-    /// Who is asked first.
+    /// The peer that requests are sent to, which is the presumed leader.
     peer: metapb::Peer,
 }
 
-/// The key under which TinySQL notes that it has made its own tables.
+/// Returns the key under which TinySQL records that it has created its system tables.
 pub(super) fn bootstrap_key() -> Vec<u8> {
     [b"m", &key::encode(b"BootstrapKey")[..], &u64::from(b's').to_be_bytes()].concat()
 }
 
-/// Answers of stores: each may say that the region is not there.
+/// A store response, which may carry a region error.
 pub(super) trait Reply {
     fn region_error(&mut self) -> Option<errorpb::Error>;
 }
@@ -72,39 +72,39 @@ replies!(
     coprocessor::Response
 );
 
-/// TinySQL waits before it asks again, so that who is busy does not get busier.
+/// Waits before a retry, as TinySQL does to avoid overloading a busy store.
 pub(super) async fn back_off() {
     tokio::time::sleep(Duration::from_millis(2)).await;
 }
 
-/// A call of the course's scheduler.
+/// Makes a unary call to the TinyKV course's scheduler service.
 async fn call<Q, A>(channel: &Channel, method: &str, request: Q) -> Result<A, Status>
 where
     Q: prost::Message + 'static,
     A: prost::Message + Default + 'static,
 {
     let mut grpc = Grpc::new(channel.clone());
-    grpc.ready().await.expect("the scheduler is there");
-    let path = format!("/schedulerpb.Scheduler/{method}").parse().expect("is a path");
+    grpc.ready().await.expect("scheduler should be reachable");
+    let path = format!("/schedulerpb.Scheduler/{method}").parse().expect("method path should be valid");
     let codec = ProstCodec::default();
     grpc.unary(Request::new(request), path, codec).await.map(Response::into_inner)
 }
 
 impl Sql {
-    /// Does what TinySQL does until it may serve its clients, in its order.
+    /// Performs TinySQL's startup sequence, in the same order.
     pub(super) async fn start(server: &Server) -> Sql {
         let first = dial(server.ready().scheduler).await;
         let members = async |channel: &Channel| -> pdpb::GetMembersResponse {
             call(channel, "GetMembers", pdpb::GetMembersRequest::default()).await.unwrap()
         };
-        let cluster_id = members(&first).await.header.expect("it has the cluster's id").cluster_id;
-        let leader = members(&first).await.leader.expect("somebody leads");
+        let cluster_id = members(&first).await.header.expect("response should have a header with the cluster ID").cluster_id;
+        let leader = members(&first).await.leader.expect("response should name a leader");
         let url = leader.client_urls[0].clone();
-        assert!(url.starts_with("http://"), "{url}: without a scheme TinySQL finds no host");
+        assert!(url.starts_with("http://"), "leader URL {url} should have a scheme, which TinySQL needs to parse the host");
         let scheduler = tonic::transport::Endpoint::from_shared(url).unwrap().connect().await;
         let scheduler = scheduler.unwrap();
 
-        // A list without members would be the end of TinySQL's reads; an error would not.
+        // TinySQL tolerates an error here, but an empty member list would break all of its reads.
         let mut etcd = ClusterClient::new(scheduler.clone());
         if let Ok(listed) = etcd.member_list(MemberListRequest::default()).await {
             let members = listed.into_inner().members;
@@ -117,8 +117,8 @@ impl Sql {
         };
         let found = KvClient::new(scheduler.clone()).range(safe_point).await.unwrap().into_inner();
         for pair in found.kvs {
-            let text = std::str::from_utf8(&pair.value).expect("it is a text");
-            assert!(text.parse::<u64>().is_ok(), "{text}: the safe point is a decimal number");
+            let text = std::str::from_utf8(&pair.value).expect("safe point should be valid UTF-8");
+            assert!(text.parse::<u64>().is_ok(), "safe point {text} should be a decimal number");
         }
 
         let timestamps = Sql::open_timestamps(&scheduler, cluster_id).await;
@@ -153,22 +153,23 @@ impl Sql {
         let stream = Request::new(UnboundedReceiverStream::new(received));
         let answers = grpc.streaming(stream, path, ProstCodec::default()).await.unwrap();
         let mut answers: Streaming<pdpb::TsoResponse> = answers.into_inner();
-        answers.message().await.unwrap().expect("one answer a request");
+        answers.message().await.unwrap().expect("each TSO request should get a response");
         (requests, answers)
     }
 
-    /// A new timestamp. TinySQL draws several at once, and counts down from the last.
+    /// Fetches a new timestamp. Like TinySQL, it requests a batch, and the response holds the
+    /// batch's last timestamp.
     pub(super) async fn now(&mut self) -> u64 {
         let (requests, answers) = &mut self.timestamps;
         let header = Sql::header(self.cluster_id);
         requests.send(pdpb::TsoRequest { header, count: 3, ..Default::default() }).unwrap();
-        let answer = answers.message().await.unwrap().expect("one answer a request");
-        let last = answer.timestamp.expect("it has a timestamp");
+        let answer = answers.message().await.unwrap().expect("each TSO request should get a response");
+        let last = answer.timestamp.expect("TSO response should have a timestamp");
         assert!(answer.count == 3 && 2 <= last.logical, "{answer:?}");
         ((last.physical as u64) << 18) + last.logical as u64
     }
 
-    /// The region that has a user's key.
+    /// Returns the region that contains the user key `key`.
     pub(super) async fn region(&mut self, key: &[u8]) -> Region {
         loop {
             if let Some(region) = self.regions.iter().find(|region| region.range.contains(key)) {
@@ -193,10 +194,10 @@ impl Sql {
     fn remember(&mut self, meta: metapb::Region, leader: Option<metapb::Peer>) {
         let bound = |bound: &[u8]| match bound {
             b"" => Vec::new(),
-            bound => key::decode_exact(bound).expect("bounds are encoded, without a timestamp"),
+            bound => key::decode_exact(bound).expect("region bounds should be encoded keys without a timestamp"),
         };
         let range = KeyRange::new(bound(&meta.start_key), bound(&meta.end_key));
-        let peer = leader.unwrap_or_else(|| *meta.peers.first().expect("a region has peers"));
+        let peer = leader.unwrap_or_else(|| *meta.peers.first().expect("region should have peers"));
         self.regions.retain(|old| old.meta.id != meta.id && old.range.intersect(&range).is_empty());
         self.regions.push(Region { meta, range, peer });
     }
@@ -209,14 +210,15 @@ impl Sql {
         let request = pdpb::GetStoreRequest { header, store_id: id };
         let found: pdpb::GetStoreResponse =
             call(&self.scheduler, "GetStore", request).await.unwrap();
-        let address = found.store.expect("the region's store is there").address;
-        assert!(!address.contains("://"), "{address}: TinySQL dials it as it is");
-        let channel = dial(Some(address.parse().expect("host and port"))).await;
+        let address = found.store.expect("the region's store should exist").address;
+        assert!(!address.contains("://"), "store address {address} should have no scheme, because TinySQL dials it verbatim");
+        let channel = dial(Some(address.parse().expect("store address should be HOST:PORT"))).await;
         self.stores.insert(id, channel.clone());
         channel
     }
 
-    /// Asks the region's leader. `None`: the region is not what it was, and the keys may be elsewhere now.
+    /// Sends a request to the region's leader. Returns `None` on a region error, after which the
+    /// caller must look up the region again.
     pub(super) async fn ask<A: Reply>(
         &mut self,
         region: &Region,
@@ -230,14 +232,14 @@ impl Sql {
         };
         let channel = self.store(region.peer.store_id).await;
         let mut answer =
-            send(channel, Some(context)).await.expect("the store answers").into_inner();
+            send(channel, Some(context)).await.expect("store RPC should succeed").into_inner();
         let Some(error) = answer.region_error() else { return Some(answer) };
         self.learn(region, error);
         back_off().await;
         None
     }
 
-    /// Makes of a region's error what TinySQL makes of it.
+    /// Updates the region cache after a region error, in the same way as TinySQL.
     fn learn(&mut self, region: &Region, error: errorpb::Error) {
         self.moves += 1;
         if let Some(errorpb::NotLeader { leader, .. }) = error.not_leader {
@@ -248,7 +250,8 @@ impl Sql {
         }
         self.regions.retain(|known| known.meta.id != region.meta.id);
         for current in error.epoch_not_match.into_iter().flat_map(|error| error.current_regions) {
-            // Nothing is said about who leads; the store that was asked is the best guess.
+            // The error does not name the leaders, so assume that they are on the store that
+            // returned it.
             let same = |peer: &&metapb::Peer| peer.store_id == region.peer.store_id;
             let peer = current.peers.iter().find(same).copied();
             self.remember(current, peer);

@@ -1,4 +1,5 @@
-//! What sessions wrote and saw side by side, to be judged when everything is known.
+//! Records the writes and reads of concurrent sessions, so that the reads can be checked after all
+//! sessions have finished.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::{
     request::Part,
 };
 
-/// Commits with their timestamps, and answers with the moments that they are of.
+/// Commits and read results, each with its timestamp.
 #[derive(Default)]
 pub(super) struct History {
     commits: BTreeMap<u64, Vec<Row>>,
@@ -20,7 +21,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Rows were replaced by these.
+    /// Records that `rows` were committed at timestamp `at`.
     pub(super) fn wrote(&mut self, at: u64, rows: Vec<Row>) {
         assert!(self.commits.insert(at, rows).is_none(), "two commits at {at}");
     }
@@ -29,7 +30,8 @@ impl History {
         self.reads.extend(parts.into_iter().map(|part| (at, plan.clone(), part)));
     }
 
-    /// Holds every answer against the rows of its moment; returns how many there were.
+    /// Checks every read against the rows committed as of its timestamp. Returns the number of
+    /// reads checked.
     pub(super) fn judge(mut self, table: &Table) -> usize {
         self.reads.sort_by_key(|(at, ..)| *at);
         let mut commits = self.commits.into_iter().peekable();

@@ -1,4 +1,4 @@
-//! ADD INDEX: a new index is filled from the rows of a table, while others go on writing them.
+//! Tests ADD INDEX, which backfills a new index while other sessions keep writing to the table.
 
 use types::{ApiMode, KeyRange};
 
@@ -15,10 +15,11 @@ use super::{
 use crate::common::cluster;
 
 const ROWS: i64 = 200;
-/// The flags of what TinySQL asks for itself: a SELECT, and nothing is forgiven.
+/// The flags on TinySQL's internal queries: a SELECT statement in strict mode, with no errors
+/// ignored.
 const IN_SELECT: u64 = 32;
 
-/// The largest id.
+/// Returns the largest row ID.
 async fn last_id(sql: &mut Sql, table: &Table) -> i64 {
     let scan = table_scan(table.id, vec![table.columns[0].info(true)], true);
     let mut plan = plan(vec![scan, limit(1)], [0]);
@@ -35,7 +36,7 @@ async fn last_id(sql: &mut Sql, table: &Table) -> i64 {
     last
 }
 
-/// Adds the rows of a range to the index, unless somebody changes one of them meanwhile.
+/// Backfills the index for the rows in `range`, retrying if one of them changes concurrently.
 async fn fill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
     let mut plan = plan(vec![table_scan(table.id, infos(table), false)], 0..table.columns.len());
     plan.flags = Some(IN_SELECT);
@@ -49,7 +50,7 @@ async fn fill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
                 let values = values.into_iter().map(Some).collect();
                 let entry = table.index_entry(index, &Row { values, ..row(id as i64) });
                 changes.insert(entry.key, Change::Put(entry.value));
-                // The row stays as it is, and nobody else may change it.
+                // Lock the row, so that a concurrent update causes a conflict.
                 changes.insert(record_key(table.id, id as i64), Change::Lock);
             }
         }
@@ -64,7 +65,7 @@ async fn an_index_that_is_added_beside_writers_has_every_row() {
     let server = cluster(ApiMode::V1).await;
     let (mut sql, mut table, mut rows) = filled(&server, 1..=ROWS).await;
     let mut writer = Sql::start(&server).await;
-    // From here on, whoever writes a row writes its entry as well.
+    // From here on, every write to a row also updates the new index.
     let index = Index { id: 3, unique: false, columns: vec![3] };
     table.indexes.push(index.clone());
     let writes = async {

@@ -1,4 +1,5 @@
-//! Transactions that meet: a lock hides no value from a plan, whatever has become of who had it.
+//! Tests of conflicting transactions. A lock must never hide a value from a plan, whether its
+//! transaction is live, committed or abandoned.
 
 use types::{ApiMode, KeyRange};
 
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::common::cluster;
 
-/// The row with another `a` and another `b`.
+/// Returns a copy of `row` with different values for `a` and `b`.
 fn changed(row: &Row) -> Row {
     let mut row = row.clone();
     row.values[1] = Some(Value::Int(99));
@@ -22,7 +23,7 @@ fn changed(row: &Row) -> Row {
     row
 }
 
-/// All ways to come across a row, as plans with their ranges.
+/// Returns a plan and a key range for each access path that can reach the row.
 fn ways(table: &Table, id: i64) -> Vec<(proto::tipb::DagRequest, KeyRange)> {
     let rows = || table_scan(table.id, infos(table), false);
     let index = |at: usize| index_scan(table, &table.indexes[at], true, false);
@@ -47,7 +48,8 @@ async fn a_lock_hides_no_value() {
     let mut other = Sql::start(&server).await;
     let before = sql.now().await;
 
-    // While a transaction is under way, nobody who reads later is told what may be over by then.
+    // While a transaction is in flight, later reads get its lock instead of a value that may be
+    // outdated.
     let new = changed(&rows[4]);
     let written = changes(&table, Some(&rows[4]), Some(&new));
     let start = other.now().await;
@@ -58,17 +60,17 @@ async fn a_lock_hides_no_value() {
         let region = sql.region(&range.start).await;
         let data = prost::Message::encode_to_vec(&plan);
         let range = [range];
-        let answer = sql.run_at(&region, 103, now, &data, &range).await.expect("it is there");
-        let lock = answer.locked.unwrap_or_else(|| panic!("no lock is seen by {plan:?}"));
+        let answer = sql.run_at(&region, 103, now, &data, &range).await.expect("request should not get a region error");
+        let lock = answer.locked.unwrap_or_else(|| panic!("expected a lock for plan {plan:?}"));
         assert!(answer.data.is_empty() && answer.other_error.is_empty());
-        assert!(written.contains_key(&lock.key[..]), "{lock:?}: the key is that of the user");
+        assert!(written.contains_key(&lock.key[..]), "lock should carry the user key: {lock:?}");
         assert_eq!(&lock.primary_lock[..], &written.keys().next().unwrap()[..]);
         assert_eq!((lock.lock_version, lock.lock_ttl), (start, TTL));
-        let answer = sql.run_at(&region, 103, before, &data, &range).await.expect("it is there");
-        assert!(answer.locked.is_none() && !answer.data.is_empty(), "the past does not change");
+        let answer = sql.run_at(&region, 103, before, &data, &range).await.expect("request should not get a region error");
+        assert!(answer.locked.is_none() && !answer.data.is_empty(), "a read before the transaction's start should ignore the lock");
     }
 
-    // Who reads meanwhile, at a moment after the commit's, waits for it.
+    // A concurrent read above the commit timestamp waits for the commit.
     let keys: Vec<_> = written.keys().cloned().collect();
     let (found, ()) = tokio::join!(row_by_id(&mut sql, now, &table, 5), async {
         other.finish(start, commit, &keys[..1]).await.unwrap();
@@ -76,13 +78,13 @@ async fn a_lock_hides_no_value() {
     assert_eq!(found.unwrap()[1], Value::Int(99));
     rows[4] = new;
 
-    // Whoever committed died before it came to the other keys: readers do it.
+    // The writer crashed before committing its secondary keys, so readers commit them.
     for (plan, range) in ways(&table, 5) {
         checked(&mut sql, &table, &rows, &plan, &[range]).await;
     }
     assert_eq!(row_by_id(&mut sql, before, &table, 5).await.unwrap()[1], Value::Int(-5));
 
-    // Whoever died before the commit has written nothing, and is in nobody's way.
+    // A writer that crashed before committing its primary leaves no data and does not block others.
     let new = changed(&row(6));
     let written = Changes::from_iter(changes(&table, Some(&rows[5]), Some(&new)));
     let start = other.now().await;
@@ -105,13 +107,13 @@ async fn of_two_sessions_that_write_a_row_one_commits() {
     let written = changes(&table, Some(&rows[0]), Some(&changed(&rows[0])));
     sql.commit(first, &written).await.unwrap();
     other.commit(second, &changes(&table, Some(&rows[0]), None)).await.unwrap_err();
-    // It left nothing behind, and goes on seeing what it saw.
+    // The failed transaction left no data behind, and its snapshot is unchanged.
     assert_eq!(row_by_id(&mut other, second, &table, 1).await.unwrap()[1], Value::Int(-9));
     let now = other.now().await;
     assert_eq!(row_by_id(&mut other, now, &table, 1).await.unwrap()[1], Value::Int(99));
     assert_eq!(count(&mut other, now, &table).await, 5);
     other.commit(now, &changes(&table, Some(&changed(&rows[0])), None)).await.unwrap();
-    assert_eq!(count(&mut other, now, &table).await, 5, "a moment does not change");
+    assert_eq!(count(&mut other, now, &table).await, 5, "a snapshot should not see later commits");
     let now = other.now().await;
     assert_eq!(count(&mut other, now, &table).await, 4);
 }

@@ -1,12 +1,13 @@
-//! A stand-in for TinySQL: what a SQL layer does to the cluster, from its start to its statistics, with plans put together by
-//! hand. What comes back is held against the oracle of the coprocessor's tests.
+//! Emulates TinySQL to test the requests that a SQL layer sends, from startup through to statistics
+//! collection. Plans are built by hand, and results are checked against the oracle from the
+//! coprocessor's tests.
 
 mod client;
 mod history;
 mod index;
 mod locks;
 mod moments;
-// The tests of the coprocessor need more of it.
+// Only the coprocessor's own tests use all of the oracle.
 #[allow(dead_code, reason = "shared with the tests of another crate")]
 #[path = "../../../../coprocessor/tests/it/oracle/mod.rs"]
 mod oracle;
@@ -33,8 +34,9 @@ use oracle::{
 };
 use txn::{Change, Changes};
 
-/// `t(id bigint primary key, a int, b varchar(32), c double, u bigint unsigned, d int default 7, key ia(a), unique ub(b))`,
-/// to which `d` came later.
+/// Returns the test table:
+/// `t(id bigint primary key, a int, b varchar(32), c double, u bigint unsigned, d int default 7, key ia(a), unique ub(b))`.
+/// Column `d` was added after the table was created.
 fn table() -> Table {
     let types = [(8, 3), (3, 8), (15, 4), (5, 0), (8, UNSIGNED), (3, 0)];
     let mut columns: Vec<_> =
@@ -47,7 +49,8 @@ fn table() -> Table {
     Table { id: 24, columns, handle: Some(0), indexes }
 }
 
-/// The row with this id. One in ten has NULL for `b`, and every other one is older than `d`.
+/// Returns the row with the given ID. Every tenth row has a NULL `b`, and rows with odd IDs predate
+/// column `d`.
 fn row(id: i64) -> Row {
     let b = if id % 10 == 0 { Value::Null } else { Value::text(&format!("x{id}")) };
     let values = vec![
@@ -61,7 +64,8 @@ fn row(id: i64) -> Row {
     Row { handle: id, values, format: Format::New }
 }
 
-/// What a statement writes that makes one row of another. Without an old one it inserts, without a new one it deletes.
+/// Returns the key changes that replace row `old` with row `new`. A missing `old` means an insert,
+/// and a missing `new` means a delete.
 fn changes(table: &Table, old: Option<&Row>, new: Option<&Row>) -> Changes {
     let entries =
         |row: Option<&Row>| table.entries(row.map(std::slice::from_ref).unwrap_or_default());
@@ -70,7 +74,7 @@ fn changes(table: &Table, old: Option<&Row>, new: Option<&Row>) -> Changes {
     deleted.chain(put).collect()
 }
 
-/// A session, and a table with these rows. A hundred are inserted at once.
+/// Starts a session and inserts the rows with the given IDs, 100 per transaction.
 async fn filled(server: &Server, ids: std::ops::RangeInclusive<i64>) -> (Sql, Table, Vec<Row>) {
     let (mut sql, table) = (Sql::start(server).await, table());
     let rows: Vec<_> = ids.map(row).collect();
@@ -82,7 +86,7 @@ async fn filled(server: &Server, ids: std::ops::RangeInclusive<i64>) -> (Sql, Ta
     (sql, table, rows)
 }
 
-/// Cuts the region of a key there.
+/// Splits the region that contains `key` at that key.
 async fn split(sql: &mut Sql, key: &[u8]) {
     loop {
         let region = sql.region(key).await;
@@ -97,12 +101,13 @@ async fn split(sql: &mut Sql, key: &[u8]) {
     }
 }
 
-/// A reference to a column of the table.
+/// Returns an expression that references column `at` of the table.
 fn of(table: &Table, at: usize) -> Expr {
     plan::column(at, table.columns[at].field_type())
 }
 
-/// Runs a plan now, holds every region's answer against the oracle, and returns all rows.
+/// Runs a plan at the current timestamp, checks each region's response against the oracle, and
+/// returns all rows.
 async fn checked(
     sql: &mut Sql,
     table: &Table,
@@ -129,7 +134,7 @@ async fn a_tinysql_starts_and_finds_again_what_it_wrote() {
     let server = cluster(ApiMode::V1).await;
     let mut first = Sql::start(&server).await;
     let start = first.now().await;
-    assert_eq!(first.get(start, &bootstrap_key()).await, None, "it has made no tables yet");
+    assert_eq!(first.get(start, &bootstrap_key()).await, None, "a new cluster should have no bootstrap flag");
     let flag = Changes::from([(bootstrap_key(), Change::Put(b"1".to_vec()))]);
     first.commit(start, &flag).await.unwrap();
     let mut second = Sql::start(&server).await;
@@ -137,18 +142,18 @@ async fn a_tinysql_starts_and_finds_again_what_it_wrote() {
     assert_eq!(second.get(now, &bootstrap_key()).await.as_deref(), Some(&b"1"[..]));
 }
 
-/// All columns of one row, if it is there.
+/// Returns all columns of a row, or `None` if it does not exist.
 async fn row_by_id(sql: &mut Sql, at: u64, table: &Table, id: i64) -> Option<Vec<Value>> {
     let scan = plan::table_scan(table.id, plan::infos(table), false);
     let plan = plan::plan(vec![scan], 0..table.columns.len());
     let mut parts = sql.select(at, &plan, &[point(record_key(table.id, id))]).await;
-    match parts.pop().expect("one region has it").outcome {
+    match parts.pop().expect("one region should respond to a point select").outcome {
         Outcome::Answer(mut answer) => answer.rows.pop(),
         other => panic!("{other:?}"),
     }
 }
 
-/// The number of rows.
+/// Returns the number of rows in the table at timestamp `at`.
 async fn count(sql: &mut Sql, at: u64, table: &Table) -> i128 {
     let scan = plan::table_scan(table.id, plan::infos(table), false);
     let count = plan::aggregation(vec![plan::count()], vec![], false);
@@ -156,7 +161,7 @@ async fn count(sql: &mut Sql, at: u64, table: &Table) -> i128 {
     let mut sum = 0;
     for part in sql.select(at, &plan, &[all_records(table.id)]).await {
         let Outcome::Answer(answer) = part.outcome else { panic!("{part:?}") };
-        // A region without rows has nothing to say.
+        // An empty region returns no rows.
         for row in answer.rows {
             let [Value::Int(count)] = row[..] else { panic!("{row:?}") };
             sum += count;

@@ -1,4 +1,5 @@
-//! Aggregates over a table that is written, while its regions are cut and led by one store and another: each is of one moment.
+//! Tests that aggregates read a consistent snapshot while the table is written, its regions are
+//! split and their leaders move.
 
 use std::sync::{
     Arc, Mutex,
@@ -29,7 +30,8 @@ const ROWS: i64 = 120;
 const WRITERS: i64 = 3;
 const TRANSFERS: i64 = 40;
 
-/// What is asked over and over: the first is the number of rows and the sum of `u`.
+/// Returns the plans that readers run repeatedly. The first computes the row count and the sum of
+/// `u`.
 fn plans(table: &Table) -> Vec<(DagRequest, KeyRange)> {
     let rows = |desc| table_scan(table.id, infos(table), desc);
     let sum = |at| aggregate(ExprType::Sum, field_type(Kind::Int), vec![of(table, at)]);
@@ -48,14 +50,14 @@ fn plans(table: &Table) -> Vec<(DagRequest, KeyRange)> {
     ]
 }
 
-/// Moves something from one row to another, as often as it takes until nobody is in the way.
+/// Transfers an amount of `u` from one row to another, retrying on write conflicts.
 async fn transfer(sql: &mut Sql, table: &Table, from: i64, to: i64, history: &Mutex<History>) {
     loop {
         let start = sql.now().await;
         let mut written = Vec::new();
         let mut changed = super::Changes::new();
         for (id, gain) in [(from, -3), (to, 3)] {
-            let values = row_by_id(sql, start, table, id).await.expect("no row is ever deleted");
+            let values = row_by_id(sql, start, table, id).await.expect("row should exist, since none is ever deleted");
             let old = Row { values: values.into_iter().map(Some).collect(), ..super::row(id) };
             let mut new = old.clone();
             let Some(Value::Int(has)) = old.values[4] else { panic!("{old:?}") };
@@ -115,7 +117,7 @@ async fn an_aggregate_over_a_table_that_is_written_and_split_is_of_one_moment() 
             sql.moves
         });
     }
-    // Meanwhile regions are cut, in the rows and in the index.
+    // Meanwhile, split regions in both the row range and the index range.
     for part in 1..10 {
         split(&mut sql, &record_key(table.id, 1_001 + part * ROWS / 10)).await;
         let mut key = super::oracle::table::index_prefix(table.id, 1);
@@ -123,12 +125,12 @@ async fn an_aggregate_over_a_table_that_is_written_and_split_is_of_one_moment() 
         split(&mut sql, &key).await;
     }
     let moves: usize = sessions.join_all().await.into_iter().sum();
-    assert!(0 < moves, "nobody has noticed that regions were cut");
-    let history = Arc::into_inner(history).expect("all sessions are over").into_inner().unwrap();
+    assert!(0 < moves, "the splits should cause at least one region error");
+    let history = Arc::into_inner(history).expect("all sessions should have finished").into_inner().unwrap();
     assert!(2 * 8 <= history.judge(&table));
 }
 
-/// The number of rows and the sum, over all regions.
+/// Returns the row count and the sum, added up over all regions.
 fn totals(parts: &[super::request::Part]) -> (i128, i128) {
     let mut totals = (0, 0);
     for part in parts {

@@ -1,4 +1,5 @@
-//! TinySQL's coprocessor requests: cut where regions end, and sent again when a region is not there or a key is locked.
+//! Emulates TinySQL's coprocessor client, which splits requests at region boundaries and retries on
+//! region errors and locks.
 
 use prost::Message;
 use proto::{
@@ -13,10 +14,10 @@ use super::{
     oracle::answer::Outcome,
 };
 
-/// Requests for rows.
+/// The coprocessor request type for DAG plans.
 const DAG: i64 = 103;
 
-/// What one region said to its part of a request.
+/// One region's result for its share of a request.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) ranges: Vec<KeyRange>,
@@ -24,7 +25,8 @@ pub(super) struct Part {
 }
 
 impl Sql {
-    /// Runs a plan over ranges at a moment. Each region answers for itself; the sum of it is TinySQL's own affair.
+    /// Runs a plan over `ranges` at timestamp `at`. Returns one result per region, since TinySQL
+    /// merges them itself.
     pub(super) async fn select(
         &mut self,
         at: u64,
@@ -34,7 +36,7 @@ impl Sql {
         let answers = self.run(DAG, at, plan.encode_to_vec(), ranges).await;
         let read = |(ranges, answer): (Vec<KeyRange>, Response)| {
             let outcome = match &answer.other_error[..] {
-                "" => Outcome::read(&answer.data, plan.output_offsets.len()).expect("it reads"),
+                "" => Outcome::read(&answer.data, plan.output_offsets.len()).expect("response data should decode"),
                 error => Outcome::Refused(error.to_owned()),
             };
             Part { ranges, outcome }
@@ -42,7 +44,7 @@ impl Sql {
         answers.into_iter().map(read).collect()
     }
 
-    /// Sends a request of any type to all regions of some ranges.
+    /// Sends a coprocessor request of type `tp` to every region that overlaps `ranges`.
     pub(super) async fn run(
         &mut self,
         tp: i64,
@@ -68,7 +70,7 @@ impl Sql {
             }
             let Some(answer) = self.run_at(&region, tp, at, &data, &task).await else { continue };
             if let Some(lock) = &answer.locked {
-                assert!(answer.data.is_empty(), "a part of an answer in spite of a lock");
+                assert!(answer.data.is_empty(), "a response with a lock should carry no data");
                 self.resolve(lock).await;
                 continue;
             }
@@ -99,7 +101,7 @@ impl Sql {
             ..coprocessor::Request::default()
         };
         let send = async |channel, context| {
-            // TinySQL takes answers of any size.
+            // TinySQL accepts responses of any size.
             let mut store = TinyKvClient::new(channel).max_decoding_message_size(usize::MAX);
             store.coprocessor(coprocessor::Request { context, ..request }).await
         };

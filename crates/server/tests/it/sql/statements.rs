@@ -1,4 +1,4 @@
-//! What SELECTs of every kind come to over a table in several regions, and what statistics say of it.
+//! Tests various SELECT plans and statistics requests on a table that spans several regions.
 
 use prost::Message;
 use proto::tipb::{
@@ -43,13 +43,13 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
     let rows_of = |desc| table_scan(table.id, infos(&table), desc);
     let every = 0..table.columns.len();
 
-    // What lies there, as sessions read what they keep for themselves.
+    // Scan the stored pairs directly, as sessions do for their own metadata.
     let stored = KeyRange::new(index_prefix(table.id, 0), all[0].end.clone());
     let entries = table.entries(&rows).into_iter().map(|entry| (entry.key, entry.value));
     let now = sql.now().await;
     assert_eq!(sql.scan(now, &stored).await, entries.collect::<Vec<_>>());
 
-    // By the primary key and by a unique one.
+    // Point lookups by primary key and by unique index.
     let by_id = plan(vec![rows_of(false)], every.clone());
     let find = [point(record_key(table.id, 77))];
     assert_eq!(checked(&mut sql, &table, &rows, &by_id, &find).await.len(), 1);
@@ -61,7 +61,7 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
     let nameless = [point(value_of(ub, Value::Null))];
     assert_eq!(checked(&mut sql, &table, &rows, &by_name, &nameless).await.len(), 60);
 
-    // A range of an index, the rows that it leads to, and the same without the index.
+    // An index range scan followed by row lookups must match a filtered table scan.
     let between = [KeyRange::new(value_of(ia, Value::Int(10)), value_of(ia, Value::Int(21)))];
     let by_a = plan(vec![index_scan(&table, ia, true, false)], [1]);
     let ids = checked(&mut sql, &table, &rows, &by_a, &between).await;
@@ -83,7 +83,7 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
     assert_eq!(through_index.len(), 132);
     assert_eq!(through_index, without_index);
 
-    // From the end: ORDER BY id DESC LIMIT 3, MAX(id), ORDER BY a DESC LIMIT 5.
+    // Reverse scans: ORDER BY id DESC LIMIT 3, MAX(id), and ORDER BY a DESC LIMIT 5.
     let last = plan(vec![rows_of(true), limit(3)], [0]);
     let found = checked(&mut sql, &table, &rows, &last, &all).await;
     assert!(found.contains(&vec![Value::Int(600)]), "{found:?}");
@@ -91,7 +91,7 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
     let found = checked(&mut sql, &table, &rows, &last, &[all_entries(table.id, ia.id)]).await;
     assert!(found.contains(&vec![Value::Int(39)]), "{found:?}");
 
-    // Aggregates, with and without groups.
+    // Aggregates with and without GROUP BY.
     let with = |tp, at: usize, kind| aggregate(tp, field_type(kind), vec![of(&table, at)]);
     let functions = vec![
         count(),
@@ -107,9 +107,9 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
     checked(&mut sql, &table, &rows, &grouped, &all).await;
     let total = plan(vec![rows_of(false), aggregation(functions, vec![], false)], 0..8);
     let parts = checked(&mut sql, &table, &rows, &total, &all).await;
-    assert_eq!(parts.len(), 3, "one for each region");
+    assert_eq!(parts.len(), 3, "expected one partial result per region");
 
-    // Values that do not exist, with MySQL's error or its warnings.
+    // An integer overflow yields MySQL's error, and a division by zero yields NULL with a warning.
     let beyond = call(Sig::PlusInt, Kind::Int, vec![of(&table, 1), int(i64::MAX)]);
     let fails = plan(vec![rows_of(false), selection(vec![beyond])], every.clone());
     checked(&mut sql, &table, &rows, &fails, &all).await;
@@ -128,7 +128,7 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
 
 #[tokio::test]
 async fn statistics_count_every_row_once() {
-    /// Requests for statistics.
+    /// The coprocessor request type for ANALYZE.
     const ANALYZE: i64 = 104;
     let server = cluster(ApiMode::V1).await;
     let (mut sql, table, _) = filled(&server, 1..=300).await;
@@ -148,15 +148,15 @@ async fn statistics_count_every_row_once() {
         ..AnalyzeReq::default()
     };
     let ranges = [all_records(table.id)];
-    // There is no moment: TinySQL wants what is newest.
+    // TinySQL analyses the latest data instead of a snapshot.
     let answers = sql.run(ANALYZE, u64::MAX, request.encode_to_vec(), &ranges).await;
     assert_eq!(answers.len(), 2);
     let (mut ids, mut names, mut nameless) = (0, 0, 0);
     for (_, answer) in answers {
         assert_eq!(answer.other_error, "");
         let found = AnalyzeColumnsResp::decode(answer.data).unwrap();
-        ids += found.pk_hist.expect("the key is a column").buckets.last().unwrap().count();
-        // All columns but the key, in their order.
+        ids += found.pk_hist.expect("response should have a primary key histogram").buckets.last().unwrap().count();
+        // There is one collector per non-key column, in column order.
         assert_eq!(found.collectors.len(), table.columns.len() - 1);
         names += found.collectors[1].count();
         nameless += found.collectors[1].null_count();

@@ -1,4 +1,4 @@
-//! TinySQL's transactions: reads that end what others have left, and commits in two phases.
+//! Emulates TinySQL's transactions: reads that resolve leftover locks, and two-phase commit.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +14,26 @@ use types::KeyRange;
 
 use super::client::{Region, Sql, back_off};
 
-/// What a transaction does to a key. The numbers are those of the course.
+/// A transaction's change to one key. It is sent with the TinyKV course's op numbers.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Put(Vec<u8>),
     Delete,
-    /// Nothing, but nobody else may change it meanwhile.
+    /// Locks the key against concurrent writes without changing it.
     Lock,
 }
 
 pub(super) type Changes = BTreeMap<Vec<u8>, Change>;
 
-/// Somebody else has written one of the keys: MySQL's error 9007.
+/// A write conflict, which TinySQL reports as MySQL error 9007.
 #[derive(Debug)]
 pub(super) struct Conflict;
 
-/// For how many milliseconds others wait for a transaction.
+/// The lock TTL, in milliseconds.
 pub(super) const TTL: u64 = 3_000;
 
 impl Sql {
-    /// A value at a moment, whoever has the key.
+    /// Reads `key` at timestamp `at`, resolving or waiting for any lock on it.
     pub(super) async fn get(&mut self, at: u64, key: &[u8]) -> Option<Vec<u8>> {
         loop {
             let region = self.region(key).await;
@@ -46,11 +46,12 @@ impl Sql {
             let Some(error) = answer.error else {
                 return (!answer.value.is_empty()).then(|| answer.value.to_vec());
             };
-            self.resolve(&error.locked.expect("nothing else is wrong with a read")).await;
+            self.resolve(&error.locked.expect("a read should fail only because of a lock")).await;
         }
     }
 
-    /// All pairs of a range at a moment, a page at a time. A page that is not full says that its region has no more.
+    /// Scans `range` at timestamp `at`, one page at a time. A short page means that its region is
+    /// exhausted.
     pub(super) async fn scan(&mut self, at: u64, range: &KeyRange) -> Vec<(Vec<u8>, Vec<u8>)> {
         const PAGE: usize = 256;
         let mut pairs = Vec::new();
@@ -76,7 +77,7 @@ impl Sql {
                 if !range.contains(&pair.key) {
                     return pairs;
                 }
-                assert_eq!(pair.error, None, "nobody writes meanwhile");
+                assert_eq!(pair.error, None, "scan should not encounter locks, since there are no concurrent writers");
                 pairs.push((pair.key.to_vec(), pair.value.to_vec()));
             }
             if next.is_empty() || !range.contains(&next) {
@@ -85,7 +86,8 @@ impl Sql {
         }
     }
 
-    /// Ends the transaction that has a key, if its time is over or its end is known. Otherwise it is to be waited for.
+    /// Resolves a lock if its transaction has expired or finished. Otherwise backs off, so that the
+    /// caller can retry.
     pub(super) async fn resolve(&mut self, lock: &LockInfo) {
         let (primary, start) = (&lock.primary_lock, lock.lock_version);
         assert!(!primary.is_empty() && !lock.key.is_empty() && start != 0, "{lock:?}");
@@ -120,12 +122,13 @@ impl Sql {
                 TinyKvClient::new(channel).kv_resolve_lock(resolve).await
             });
             if let Some(answer) = answer.await {
-                return assert_eq!(answer.error, None, "TinySQL fails the statement then");
+                return assert_eq!(answer.error, None, "ResolveLock should succeed, or TinySQL would fail the statement");
             }
         }
     }
 
-    /// Commits changes to what was read at `start`, and says when.
+    /// Commits `changes` in the transaction that started at `start`, and returns the commit
+    /// timestamp.
     pub(super) async fn commit(&mut self, start: u64, changes: &Changes) -> Result<u64, Conflict> {
         if self.prewrite(start, changes, TTL).await.is_err() {
             self.roll_back(start, changes).await;
@@ -133,20 +136,21 @@ impl Sql {
         }
         let commit = self.now().await;
         let keys: Vec<_> = changes.keys().cloned().collect();
-        // The first key decides; whoever meets another one asks it.
+        // Committing the primary key decides the outcome. Readers that encounter a secondary lock
+        // check the primary.
         self.finish(start, commit, &keys[..1]).await.map_err(|_| Conflict)?;
-        self.finish(start, commit, &keys[1..]).await.expect("it is decided");
+        self.finish(start, commit, &keys[1..]).await.expect("secondaries should commit once the primary has");
         Ok(commit)
     }
 
-    /// The first phase. The first key is the primary.
+    /// Prewrites `changes`, with the first key as the primary.
     pub(super) async fn prewrite(
         &mut self,
         start: u64,
         changes: &Changes,
         lock_ttl: u64,
     ) -> Result<(), Conflict> {
-        let primary = changes.keys().next().expect("a transaction changes something");
+        let primary = changes.keys().next().expect("transaction should have at least one change");
         let mut left: Vec<_> = changes.keys().cloned().collect();
         while !left.is_empty() {
             for (region, keys) in self.by_region(std::mem::take(&mut left)).await {
@@ -186,7 +190,7 @@ impl Sql {
         Ok(())
     }
 
-    /// The second phase for some keys.
+    /// Commits the given prewritten keys.
     pub(super) async fn finish(
         &mut self,
         start: u64,
@@ -236,7 +240,7 @@ impl Sql {
         }
     }
 
-    /// Keys in their order, cut where regions end.
+    /// Groups sorted keys by region.
     async fn by_region(&mut self, keys: Vec<Vec<u8>>) -> Vec<(Region, Vec<Vec<u8>>)> {
         let mut groups: Vec<(Region, Vec<Vec<u8>>)> = Vec::new();
         for key in keys {
