@@ -1,21 +1,25 @@
-//! Which commands a cluster takes, and how their keys lie on disk (TiKV's "API version").
+//! API modes (TiKV's "API version"), which determine the commands that a cluster accepts and its
+//! on-disk key format.
 
 use std::{fmt, str::FromStr};
 
-/// `storage.api`: fixed when a cluster is bootstrapped, stored in every store.
+/// The `storage.api` setting. It is fixed when the cluster is bootstrapped, and every store
+/// persists it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApiMode {
-    /// Raw or transactional, decided for good by the first write; no time to live.
+    /// Either raw or transactional data, as decided permanently by the first write. TTLs are not
+    /// supported.
     #[default]
     V1,
-    /// Raw with time to live; no transactions.
+    /// Raw data with TTLs. Transactions are not supported.
     V1Ttl,
-    /// Raw (keys `r…`, with time to live) and transactional (keys `x…`) side by side in keyspaces.
+    /// Both raw data (key prefix `r`, with TTLs) and transactional data (key prefix `x`), in
+    /// keyspaces.
     V2,
 }
 
 impl ApiMode {
-    /// The value of `storage.api`.
+    /// Returns the mode's name in `storage.api`.
     pub fn name(self) -> &'static str {
         match self {
             ApiMode::V1 => "v1",
@@ -24,7 +28,7 @@ impl ApiMode {
         }
     }
 
-    /// The byte on disk.
+    /// Returns the on-disk encoding.
     pub fn to_byte(self) -> u8 {
         match self {
             ApiMode::V1 => 0,
@@ -33,12 +37,12 @@ impl ApiMode {
         }
     }
 
-    /// Reads the byte on disk.
+    /// Decodes the on-disk encoding, or returns `None` if it is unknown.
     pub fn from_byte(byte: u8) -> Option<ApiMode> {
         [ApiMode::V1, ApiMode::V1Ttl, ApiMode::V2].into_iter().find(|mode| mode.to_byte() == byte)
     }
 
-    /// Whether raw values carry an expiry trailer on disk (docs/formats.md).
+    /// Returns true if raw values have an expiry trailer on disk (docs/formats.md).
     pub fn has_ttl(self) -> bool {
         self != ApiMode::V1
     }
@@ -58,35 +62,35 @@ impl FromStr for ApiMode {
             "v1" | "1" => Ok(ApiMode::V1),
             "v1ttl" => Ok(ApiMode::V1Ttl),
             "v2" | "2" => Ok(ApiMode::V2),
-            other => Err(format!("unknown API mode \"{other}\": one of v1, v1ttl, v2")),
+            other => Err(format!("unknown API mode \"{other}\": expected v1, v1ttl or v2")),
         }
     }
 }
 
-/// The `api_version` that a request carries.
+/// The `api_version` field of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApiVersion {
-    /// The request knows no keyspaces.
+    /// The request does not use keyspaces.
     #[default]
     V1,
-    /// Raw with time to live.
+    /// A raw request with TTL support.
     V1Ttl,
-    /// The request's keys begin with a keyspace prefix.
+    /// The request's keys start with a keyspace prefix.
     V2,
 }
 
-/// What kind of data a V1 cluster holds. The first write latches it: raw and transactional keys in one key space
-/// make each other unreadable.
+/// The kind of data in a V1 cluster. The first write pins it, because raw and transactional keys
+/// cannot be told apart in a shared key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyMode {
-    /// Keys and values as the user gave them.
+    /// Keys and values are stored exactly as the user wrote them.
     Raw,
-    /// Memcomparable keys with versions.
+    /// Keys are stored in memcomparable encoding with MVCC versions.
     Txn,
 }
 
 impl KeyMode {
-    /// The word shown to people.
+    /// Returns the name used in messages.
     pub fn name(self) -> &'static str {
         match self {
             KeyMode::Raw => "raw",

@@ -1,43 +1,44 @@
-//! The catalogue of errors: one row per code, with what failed, why, and what to do about it.
+//! The error catalogue, which has a title, a cause and a remedy for every error code.
 //!
-//! Codes never change meaning. 1xxx start and configuration, 2xxx network, 3xxx scheduler, 4xxx data and
-//! transactions, 5xxx regions, 6xxx storage and disk, 8xxx backups, 9xxx bugs. `tinykv explain CODE` and the HTTP
-//! catalogue print these rows; every error that reaches a person carries its [`Code`].
+//! The meaning of a code never changes. Its first digit gives the area: 1 for startup and
+//! configuration, 2 for the network, 3 for the scheduler, 4 for data and transactions, 5 for
+//! regions, 6 for storage and disks, 8 for backups, and 9 for bugs. Every user-facing error carries
+//! a [`Code`]. `tinykv explain CODE` and the HTTP API print the entries.
 
 use std::fmt;
 
-/// One row of the catalogue.
+/// An entry in the error catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// `TK` and four digits.
+    /// The error code: `TK` followed by four digits.
     pub code: &'static str,
-    /// What failed, in a few words.
+    /// A short summary of the failure.
     pub title: &'static str,
-    /// Why it happens.
+    /// An explanation of why the error occurs.
     pub cause: &'static str,
-    /// One command or setting that helps.
+    /// The suggested fix, usually a command or a setting.
     pub remedy: &'static str,
-    /// Whether the same request may succeed later without anybody doing anything.
+    /// Whether the same request may succeed later without any intervention.
     pub retryable: bool,
-    /// TiKV's or PD's own name for it, empty if they have none.
+    /// The equivalent TiKV or PD error code, or an empty string if there is none.
     pub alias: &'static str,
 }
 
 macro_rules! catalogue {
     ($($(#[$doc:meta])* $name:ident = $code:literal { title: $title:literal, cause: $cause:literal, remedy: $remedy:literal, retryable: $retryable:literal, alias: $alias:literal })*) => {
-        /// The code of an error.
+        /// An error code. [`Code::entry`] returns its catalogue entry.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Code {
             $(#[doc = $title] $name,)*
         }
 
-        /// Every row, in the order of the codes.
+        /// All catalogue entries, ordered by code.
         pub const CATALOGUE: &[Entry] = &[
             $(Entry { code: $code, title: $title, cause: $cause, remedy: $remedy, retryable: $retryable, alias: $alias },)*
         ];
 
         impl Code {
-            /// Every code, in the order of [`CATALOGUE`].
+            /// All codes, in the same order as [`CATALOGUE`].
             pub const ALL: &[Code] = &[$(Code::$name,)*];
         }
     };
@@ -45,428 +46,429 @@ macro_rules! catalogue {
 
 catalogue! {
     AddressInUse = "TK1004" {
-        title: "cannot listen on an address",
-        cause: "Another process listens there already, often an earlier start of the same cluster.",
-        remedy: "choose another port (port 0 takes a free one), or see with `tinykv status` whether it is your cluster",
+        title: "listen address is already in use",
+        cause: "Another process is listening on the address, often an earlier instance of the same cluster.",
+        remedy: "choose another port (port 0 picks a free one), or run `tinykv status` to check whether your cluster is already running",
         retryable: false, alias: ""
     }
     LowFileLimit = "TK1010" {
-        title: "the limit of open files is low",
-        cause: "The hard limit of this process is below what a large data set needs.",
-        remedy: "raise it (`ulimit -n`, LimitNOFILE in a service unit); small data sets are fine",
+        title: "open-file limit is too low",
+        cause: "The process's hard limit on open files is lower than a store with a large data set needs.",
+        remedy: "raise the limit with `ulimit -n`, or with LimitNOFILE in the systemd unit; for a small data set, a warning can be ignored",
         retryable: false, alias: ""
     }
     UnknownSetting = "TK1021" {
         title: "unknown setting",
-        cause: "The name is not one of this version's settings.",
-        remedy: "`tinykv config sample` prints all of them",
+        cause: "The configuration file, an environment variable or a flag names a setting that this version of tinykv does not have.",
+        remedy: "run `tinykv config sample` to list all settings",
         retryable: false, alias: ""
     }
     InvalidSetting = "TK1022" {
-        title: "a setting has a value that it cannot take",
-        cause: "The value does not parse, or contradicts another setting.",
-        remedy: "`tinykv config sample` shows what each setting takes",
+        title: "invalid setting value",
+        cause: "The value of a setting cannot be parsed, is out of range, or conflicts with another setting.",
+        remedy: "run `tinykv config sample` to see the description and default of each setting",
         retryable: false, alias: ""
     }
     NotAvailableYet = "TK1023" {
-        title: "this version cannot do that yet",
-        cause: "The option is part of the interface, the feature behind it is not built yet.",
-        remedy: "omit the option",
+        title: "unsupported option",
+        cause: "The option requests a feature that this version of tinykv does not implement, and ignoring it would be unsafe.",
+        remedy: "remove the option",
         retryable: false, alias: ""
     }
     IgnoredSetting = "TK1024" {
-        title: "a setting has no effect here",
-        cause: "TiKV or PD have a setting of that name; nothing here depends on it.",
-        remedy: "leave it out, or leave it in: it does no harm; `tinykv config sample` prints the settings that count",
+        title: "setting has no effect",
+        cause: "The setting or its value is valid in TiKV or PD, but tinykv ignores it.",
+        remedy: "remove the setting or ignore this warning; `tinykv config sample` lists the supported settings",
         retryable: false, alias: ""
     }
     UnsyncedWrites = "TK1025" {
-        title: "writes are acknowledged before they are on disk",
-        cause: "storage.sync is \"os\": the operating system writes them a few seconds later.",
-        remedy: "storage.sync = \"always\" for data that matter",
+        title: "writes are acknowledged without fsync",
+        cause: "storage.sync is \"os\", so writes are acknowledged before they reach the disk. A power failure or kernel crash can lose the most recent writes.",
+        remedy: "set storage.sync = \"always\" for data that you cannot afford to lose",
         retryable: false, alias: ""
     }
     PlainText = "TK1030" {
-        title: "a server on a network takes plain text from everybody",
-        cause: "It listens beyond this machine, and connections are neither encrypted nor authenticated.",
-        remedy: "give it certificates: `tinykv cert --help` shows how; or listen on 127.0.0.1",
+        title: "server accepts plaintext connections from the network",
+        cause: "The server listens on a non-loopback address and accepts connections that are neither encrypted nor authenticated.",
+        remedy: "configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1",
         retryable: false, alias: ""
     }
     AdvertisedWildcard = "TK1031" {
-        title: "other machines cannot dial the advertised address",
-        cause: "0.0.0.0 and :: mean \"every interface\" to a listener and nothing to a client.",
+        title: "advertised address is a wildcard",
+        cause: "The addresses 0.0.0.0 and :: make a server listen on all interfaces, but other machines cannot connect to them.",
         remedy: "set server.advertise-addr or scheduler.advertise-addr to an address that clients can reach",
         retryable: false, alias: ""
     }
     InvalidCertificate = "TK1032" {
-        title: "certificates can't be used",
-        cause: "A file is missing or is no PEM; or the authority, the certificate and its key don't belong together.",
-        remedy: "`tinykv cert issue` makes a certificate with its key; security.ca-path, cert-path and key-path name the files",
+        title: "cannot load TLS certificates",
+        cause: "A certificate or key file is missing or is not valid PEM, or the CA, the certificate and the private key do not match.",
+        remedy: "create a certificate and key with `tinykv cert issue`, and set security.ca-path, cert-path and key-path to the files",
         retryable: false, alias: ""
     }
     DataDirLocked = "TK1040" {
-        title: "the data directory is used by another process",
-        cause: "One process at a time may open a data directory.",
-        remedy: "stop that process, or choose another directory with --data",
+        title: "data directory is in use",
+        cause: "Another process holds the lock on the data directory. Only one process can open it at a time.",
+        remedy: "stop the other process, or choose another directory with --data",
         retryable: false, alias: ""
     }
     DataDirMismatch = "TK1041" {
-        title: "the data directory belongs to something else",
-        cause: "It was created with another engine, API mode, cluster or role.",
-        remedy: "start with the settings that the message names, or on an empty directory; to change the API mode, restore a backup into a new cluster",
+        title: "data directory does not match the configuration",
+        cause: "The data directory was created with a different engine, API mode, cluster or role.",
+        remedy: "start with the settings named in the error message, or use an empty directory; to change the API mode, restore a backup into a new cluster",
         retryable: false, alias: ""
     }
     NewerFormat = "TK1050" {
-        title: "the data were written by a newer version",
-        cause: "Their format, or something in them, is newer than what this binary reads.",
-        remedy: "start the newer version",
+        title: "data requires a newer version of tinykv",
+        cause: "The data directory, the backup or the cluster's feature level uses a format that is newer than this binary supports.",
+        remedy: "run a newer version of tinykv",
         retryable: false, alias: ""
     }
     SchedulerUnreachable = "TK2001" {
-        title: "no scheduler answered",
-        cause: "The addresses refused the connection, timed out, or speak something else.",
-        remedy: "check the address (-e HOST:PORT) and that the cluster runs: `tinykv status`",
+        title: "scheduler is unreachable",
+        cause: "Every scheduler address refused the connection, timed out, or is not served by a scheduler.",
+        remedy: "check the address (-e HOST:PORT), and run `tinykv status` to see whether the cluster is up",
         retryable: true, alias: ""
     }
     StoreUnreachable = "TK2002" {
-        title: "a store did not answer",
-        cause: "The scheduler names its address, but nothing answers there in time.",
-        remedy: "check the store's process and that its advertised address can be dialled from here",
+        title: "store is unreachable",
+        cause: "The store did not respond in time at the address that it registered with the scheduler.",
+        remedy: "check that the store is running and that its advertised address is reachable from this machine",
         retryable: true, alias: ""
     }
     Timeout = "TK2003" {
-        title: "no answer in time",
-        cause: "The time-out ended before the answer came.",
-        remedy: "try again, or allow more time with --timeout",
+        title: "request timed out",
+        cause: "No response arrived before the timeout expired.",
+        remedy: "retry, or increase --timeout",
         retryable: true, alias: ""
     }
     SchedulerFollows = "TK2004" {
-        title: "this scheduler does not lead",
-        cause: "Another member of the scheduler leads, or a new leader is being elected, which takes two seconds at most.",
-        remedy: "clients find the leader by themselves; give them the addresses of all members",
+        title: "scheduler member is not the leader",
+        cause: "Another scheduler member is the leader, or an election is in progress. An election normally finishes within two seconds.",
+        remedy: "give clients the addresses of all scheduler members, so that they find the leader automatically",
         retryable: true, alias: ""
     }
     TlsMismatch = "TK2011" {
-        title: "one side speaks TLS, and the other does not",
-        cause: "With certificates a server takes no plain text, and a client sends none, unless security.accept-plain is set.",
-        remedy: "name the certificates of the cluster: --ca, --cert and --key, or the settings security.ca-path, cert-path and key-path; without TLS name none",
+        title: "only one side of the connection uses TLS",
+        cause: "One side of the connection uses TLS and the other uses plaintext. Once certificates are configured, plaintext is disabled unless security.accept-plain is set.",
+        remedy: "pass the cluster's certificates with --ca, --cert and --key, or set security.ca-path, cert-path and key-path; omit them if the cluster does not use TLS",
         retryable: false, alias: ""
     }
     CertificateRefused = "TK2012" {
-        title: "a certificate was refused",
-        cause: "There is none, it has expired, it is of another authority, or it is for another host or purpose.",
-        remedy: "have the authority of the cluster issue one: `tinykv cert issue`; --host names what others dial",
+        title: "certificate was rejected",
+        cause: "The certificate is missing, has expired, was issued by a different CA, or is not valid for this host or purpose.",
+        remedy: "issue a certificate from the cluster's CA with `tinykv cert issue`; for a server, pass its advertised host name with --host",
         retryable: false, alias: ""
     }
     RoleMissing = "TK2013" {
-        title: "a certificate may not do that",
-        cause: "The cluster knows who may do what, and the name in this certificate has another role, or none.",
-        remedy: "use a certificate that has the role, or change the file that security.roles-path names; it is read anew by itself",
+        title: "permission denied",
+        cause: "The cluster uses role-based authorization, and the name in the client certificate has no role that allows this request.",
+        remedy: "use a certificate with the required role, or grant the role in the security.roles-path file, which is reloaded automatically",
         retryable: false, alias: ""
     }
     NotBootstrapped = "TK3001" {
-        title: "the cluster has no store yet",
-        cause: "The scheduler runs, but no store has joined it.",
+        title: "cluster is not bootstrapped",
+        cause: "The scheduler is running, but no store has joined the cluster yet.",
         remedy: "start a store with `tinykv start --roles store -e HOST:PORT`; if the cluster had stores and the scheduler lost its data, run `tinykv recover scheduler`",
         retryable: true, alias: "PD:cluster:ErrNotBootstrapped"
     }
     ClusterMismatch = "TK3002" {
-        title: "the request or the store belongs to another cluster",
-        cause: "Every cluster has an id of its own; this one differs.",
-        remedy: "check the scheduler's address; if the scheduler has lost its folder: tinykv recover scheduler",
+        title: "cluster id mismatch",
+        cause: "The request or store has a different cluster id than the server it contacted, so it belongs to another cluster.",
+        remedy: "check the scheduler address; if the scheduler lost its data directory, run `tinykv recover scheduler`",
         retryable: false, alias: ""
     }
     AlreadyBootstrapped = "TK3003" {
-        title: "the cluster has its first store already",
-        cause: "Another store was faster, or this one asked twice.",
-        remedy: "let the store join instead; it does so by itself when it starts again",
+        title: "cluster is already bootstrapped",
+        cause: "Another store bootstrapped the cluster first, or this store repeated its bootstrap request.",
+        remedy: "restart the store, and it joins the existing cluster automatically",
         retryable: false, alias: "PD:cluster:ErrAlreadyBootstrapped"
     }
     StoreRemoved = "TK3004" {
-        title: "the store was removed from the cluster",
-        cause: "It is a tombstone: its regions live elsewhere, and its id is never used again.",
-        remedy: "start a new store on an empty data directory",
+        title: "store was removed from the cluster",
+        cause: "The store is in the tombstone state. It no longer holds any regions, and its id can never be reused.",
+        remedy: "start a new store with an empty data directory",
         retryable: false, alias: "PD:cluster:ErrStoreIsTombstone"
     }
     AddressTaken = "TK3005" {
-        title: "another store has this address",
-        cause: "Two stores advertise the same address; the message names the other one.",
-        remedy: "advertise another address; if the other store is lost, run `tinykv stores remove ID`",
+        title: "store address is already registered",
+        cause: "Two stores advertise the same address. The error message names the store that registered it first.",
+        remedy: "advertise a different address; if the other store is permanently lost, run `tinykv stores remove ID`",
         retryable: false, alias: ""
     }
     LevelNotKnown = "TK3006" {
-        title: "some stores are too old for the feature level",
-        cause: "A cluster's feature level can be raised once every store runs a version that knows it and has said so.",
-        remedy: "upgrade the stores that the message names, or remove lost ones with `tinykv stores remove ID`; then rerun `tinykv level raise`",
+        title: "some stores do not support the feature level",
+        cause: "The cluster's feature level can only be raised after every store has reported that its version supports the new level.",
+        remedy: "upgrade the stores named in the error message, or remove lost ones with `tinykv stores remove ID`, then rerun `tinykv level raise`",
         retryable: false, alias: ""
     }
     StoreNotReached = "TK3007" {
-        title: "the scheduler does not reach the store",
-        cause: "A store has its place once it answers at the address that it advertises, where clients and other stores will dial it.",
-        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address at which other machines reach this store; if that is a host name, check that it resolves on the scheduler's machine; if a certificate is at fault, give this node a new one",
+        title: "scheduler cannot reach the store",
+        cause: "Before it registers a store, the scheduler connects to the store's advertised address to verify that clients and other stores can use it. That connection failed.",
+        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address that other machines can reach; check that a host name resolves on the scheduler's machine; if the certificate was rejected, issue a new one for this node",
         retryable: false, alias: ""
     }
     OutdatedData = "TK3008" {
-        title: "the data are a copy, or went back in time",
-        cause: "This data directory is stale: the node may have voted or acknowledged writes since it was copied.",
-        remedy: "start the node on its newest data directory; if that is lost, start it on an empty directory, and it copies its data from the other replicas",
+        title: "data directory is stale",
+        cause: "The data directory is an old copy or was rolled back. The node may have voted or acknowledged writes since then, so it cannot safely rejoin the cluster with this data.",
+        remedy: "start the node with its latest data directory; if that is lost, start it with an empty directory, and it copies its data from the other replicas",
         retryable: false, alias: ""
     }
     StoreNeeded = "TK3009" {
-        title: "a store can't leave",
-        cause: "Its replicas must go to other stores before it is gone, and there are too few of them.",
-        remedy: "start another store first, or lower max-replicas (POST /pd/api/v1/config/replicate)",
+        title: "cannot decommission the store",
+        cause: "A store's replicas must move to other stores before it is removed, but there are not enough other stores to hold them.",
+        remedy: "add another store first, or lower max-replicas (POST /pd/api/v1/config/replicate)",
         retryable: false, alias: ""
     }
     MemberKnown = "TK3010" {
-        title: "the scheduler has a member of that name or address",
-        cause: "Each member has a name and an address of its own, and its place belongs to the data that it was begun with.",
-        remedy: "give it another one; if the old member is lost, remove it first: tinykv scheduler remove ID",
+        title: "duplicate scheduler member name or address",
+        cause: "An existing scheduler member has the same name or address. Membership is tied to a member's data directory, so a node with an empty directory cannot take over an existing member.",
+        remedy: "use a different name or address; if the old member is lost, remove it first with `tinykv scheduler remove ID`",
         retryable: false, alias: ""
     }
     MemberGone = "TK3011" {
-        title: "this member was removed from the scheduler",
-        cause: "The others go on without it, and its id is never used again.",
-        remedy: "stop it for good, or remove its folder and start it with --join",
+        title: "scheduler member was removed",
+        cause: "This member was removed from the scheduler's Raft group, and its id can never be reused.",
+        remedy: "shut the member down permanently, or delete its data directory and restart it with --join",
         retryable: false, alias: ""
     }
     SchedulerLost = "TK3020" {
-        title: "the scheduler's folder is lost",
-        cause: "Stores belong to a cluster whose scheduler has no data, or damaged ones.",
-        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; a scheduler without other members can also start from a copy of its directory",
+        title: "scheduler data is lost",
+        cause: "The stores belong to an existing cluster, but the scheduler's data directory is missing or corrupt.",
+        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; a single-member scheduler can also start from a copy of its data directory",
         retryable: false, alias: ""
     }
     StoreAlive = "TK3021" {
-        title: "a store that is called lost is still there",
-        cause: "Regions are taken from a lost store without asking it. While it lives it could go on with them, too.",
-        remedy: "stop its process for good, and wait until nothing was heard of it for 20 s; or let it be: it is not lost",
+        title: "store declared as lost may still be running",
+        cause: "Recovery removes a lost store's replicas without its participation. If that store is still running, it could keep serving the same regions and cause a split brain.",
+        remedy: "stop the store permanently and wait until it has sent no heartbeat for 20 s; if the store is healthy, do not declare it lost",
         retryable: false, alias: ""
     }
     KeyNotFound = "TK4001" {
-        title: "no such key",
-        cause: "Nothing was written under it, or it was deleted or has expired.",
-        remedy: "`tinykv scan` lists keys",
+        title: "key not found",
+        cause: "The key was never written, was deleted, or has expired.",
+        remedy: "run `tinykv scan` to list keys",
         retryable: false, alias: ""
     }
     CasMismatch = "TK4002" {
-        title: "the value is not the expected one",
-        cause: "Another writer changed it.",
-        remedy: "read it again and decide",
+        title: "compare-and-swap failed",
+        cause: "The key's current value differs from the expected value, usually because another client changed it.",
+        remedy: "read the current value, and retry if the update still applies",
         retryable: false, alias: ""
     }
     KeyModeConflict = "TK4101" {
-        title: "this cluster holds the other kind of data",
-        cause: "In API mode v1 the first write decides whether a cluster holds raw or transactional data; mixed, they make each other unreadable.",
-        remedy: "use the other API, or restore a backup into a new cluster with storage.api = \"v2\", which holds both kinds",
+        title: "cannot mix raw and transactional data",
+        cause: "In API mode v1, the first write decides whether a cluster holds raw or transactional data. Mixing the two would make both unreadable.",
+        remedy: "use the API that matches the existing data, or restore a backup into a new cluster with storage.api = \"v2\", which supports both",
         retryable: false, alias: ""
     }
     ApiVersionMismatch = "TK4102" {
-        title: "the request's API version does not fit the cluster",
-        cause: "storage.api is fixed when the first store joins a cluster, and decides which requests it takes.",
-        remedy: "set the client to the cluster's API version",
+        title: "API version mismatch",
+        cause: "The request or node uses an API version that the cluster's API mode does not accept. The mode (storage.api) is fixed when the first store joins the cluster.",
+        remedy: "configure the client with the cluster's API version",
         retryable: false, alias: "KV:Storage:ApiVersionNotMatched"
     }
     KeyspacePrefix = "TK4103" {
-        title: "the key lies outside of every keyspace",
-        cause: "In API mode v2 a raw key begins with `r`, a transactional one with `x`, each followed by three bytes of keyspace id.",
-        remedy: "use a client with API V2, which adds the prefix",
+        title: "key has no valid keyspace prefix",
+        cause: "In API mode v2, raw keys must start with `r` and transactional keys with `x`, followed by a 3-byte keyspace id.",
+        remedy: "configure the client for API V2, so that it adds the prefix",
         retryable: false, alias: "KV:Storage:InvalidKeyMode"
     }
     TtlNotEnabled = "TK4104" {
-        title: "time to live is not enabled",
-        cause: "API mode v1 stores values without an expiry.",
-        remedy: "use raw keys in a new cluster with storage.api = \"v1ttl\" or \"v2\"; `tinykv restore` moves the existing data there",
+        title: "TTL is not enabled",
+        cause: "The cluster uses API mode v1, which stores values without an expiry time.",
+        remedy: "create a new cluster with storage.api = \"v1ttl\" or \"v2\" and use raw keys; migrate existing data with `tinykv restore`",
         retryable: false, alias: "KV:Storage:TtlNotEnabled"
     }
     UnknownColumnFamily = "TK4105" {
         title: "unknown column family",
-        cause: "There are three: default, lock, write.",
-        remedy: "leave it empty for default",
+        cause: "The request names a column family other than default, lock or write.",
+        remedy: "use default, lock or write, or leave the name empty to select default",
         retryable: false, alias: "KV:Storage:InvalidCf"
     }
     KeyTooLarge = "TK4106" {
-        title: "the key is too long",
-        cause: "Keys have at most 8,192 bytes.",
-        remedy: "shorten the key, or hash its tail",
+        title: "key is too large",
+        cause: "The key exceeds the limit of 8,192 bytes.",
+        remedy: "shorten the key, for example by hashing its suffix",
         retryable: false, alias: "KV:Storage:KeyTooLarge"
     }
     ValueTooLarge = "TK4107" {
-        title: "the value is too large",
-        cause: "A value, with its key, must fit into one log entry.",
-        remedy: "split the value over several keys",
+        title: "value is too large",
+        cause: "The value exceeds the limit of 8,323,072 bytes (8 MiB minus 64 KiB), which ensures that a write fits in one Raft log entry.",
+        remedy: "split the value across several keys",
         retryable: false, alias: ""
     }
     InvalidRequest = "TK4108" {
-        title: "the request makes no sense",
-        cause: "It names something that does not exist, lacks something, or asks for what can't be done.",
-        remedy: "correct what the message names",
+        title: "invalid request",
+        cause: "The request has a missing or invalid argument, refers to something that does not exist, or is not allowed in the current state.",
+        remedy: "correct the problem described in the error message",
         retryable: false, alias: ""
     }
     Unsupported = "TK4109" {
-        title: "this command is not served",
-        cause: "This version does not implement it.",
-        remedy: "turn off the client feature that sends this request; the manual's page divergence.md lists what is not supported",
+        title: "unsupported request",
+        cause: "This version of tinykv does not implement the requested command or feature.",
+        remedy: "disable the client feature that sends this request; reference/tikv-compatibility.md in the manual lists what is not supported",
         retryable: false, alias: ""
     }
     WriteConflict = "TK4201" {
-        title: "another transaction wrote the same key first",
-        cause: "Since this transaction began, another one committed a key that this one writes.",
-        remedy: "begin a new transaction, read again and repeat; a pessimistic one locks its keys before it reads them",
+        title: "write conflict",
+        cause: "After this transaction started, another transaction committed a write to one of the keys that this one writes.",
+        remedy: "retry in a new transaction, including its reads; a pessimistic transaction avoids conflicts by locking keys before it reads them",
         retryable: false, alias: "KV:Storage:WriteConflict"
     }
     KeyExists = "TK4202" {
-        title: "a key exists that must not",
-        cause: "It was to be inserted, and somebody has written it already.",
-        remedy: "use put to overwrite it, or choose another key",
+        title: "key already exists",
+        cause: "An insert requires that the key does not exist, but the key already has a value.",
+        remedy: "use put to overwrite the value, or choose another key",
         retryable: false, alias: "KV:Storage:AlreadyExist"
     }
     Deadlock = "TK4203" {
-        title: "transactions wait for each other",
-        cause: "Each has locked a key that another one of them wants.",
-        remedy: "roll back and repeat; lock keys in the same order everywhere",
+        title: "deadlock detected",
+        cause: "Two or more transactions are waiting for each other's locks in a cycle.",
+        remedy: "roll back and retry the transaction; lock keys in a consistent order to avoid deadlocks",
         retryable: false, alias: "KV:Storage:Deadlock"
     }
     TxnAborted = "TK4204" {
-        title: "the transaction was rolled back",
-        cause: "It took longer than its locks live, or its client was not heard of, and somebody who met its locks ended it.",
-        remedy: "begin a new transaction and repeat; keep transactions short",
+        title: "transaction was rolled back",
+        cause: "The transaction's locks expired because it ran too long or its client stopped sending heartbeats. Another client then encountered the locks and rolled it back.",
+        remedy: "retry in a new transaction, and keep transactions short",
         retryable: false, alias: "KV:Storage:TxnLockNotFound"
     }
     KeyLocked = "TK4205" {
-        title: "another transaction has locked the key",
-        cause: "It is still under way, or its client died and its time is not over yet.",
-        remedy: "try again in a few seconds",
+        title: "key is locked by another transaction",
+        cause: "The transaction that holds the lock is still running, or its client crashed and the lock's TTL has not expired yet.",
+        remedy: "retry in a few seconds",
         retryable: true, alias: "KV:Storage:KeyIsLocked"
     }
     NotLeader = "TK5001" {
-        title: "another peer leads the region",
-        cause: "Leadership moved since the client learnt its route.",
-        remedy: "clients follow the hint by themselves",
+        title: "peer is not the region leader",
+        cause: "The region's leader changed after the client cached its route, or an election is in progress.",
+        remedy: "retry; clients switch to the new leader automatically",
         retryable: true, alias: "KV:Raftstore:NotLeader"
     }
     RegionNotFound = "TK5002" {
-        title: "the region is not on this store",
-        cause: "It moved, or the request named no region.",
-        remedy: "clients refresh their route by themselves; send a context with every request",
+        title: "region not found on the store",
+        cause: "The region has moved to other stores, or the request did not specify a region.",
+        remedy: "retry; clients refresh their region cache automatically, but every request must include a region context",
         retryable: true, alias: "KV:Raftstore:RegionNotFound"
     }
     EpochNotMatch = "TK5003" {
-        title: "the region has changed",
-        cause: "It was split, merged or moved since the client learnt its route.",
-        remedy: "clients refresh their route by themselves",
+        title: "region epoch mismatch",
+        cause: "The region's key range or membership changed after the client cached its route, for example because of a split.",
+        remedy: "retry; clients refresh their region cache automatically",
         retryable: true, alias: "KV:Raftstore:EpochNotMatch"
     }
     KeyNotInRegion = "TK5004" {
-        title: "the key is outside of the region",
-        cause: "The client's route is wrong for this key.",
-        remedy: "clients refresh their route by themselves",
+        title: "key is not in the region",
+        cause: "The client sent the request to a region whose key range does not contain the key.",
+        remedy: "retry; clients refresh their region cache automatically",
         retryable: true, alias: "KV:Raftstore:KeyNotInRegion"
     }
     StoreNotMatch = "TK5005" {
-        title: "the request is for another store",
-        cause: "An address was taken over by another store.",
-        remedy: "clients ask the scheduler for the new address by themselves",
+        title: "store id mismatch",
+        cause: "The request was meant for a different store, usually because a new store has taken over the old one's address.",
+        remedy: "retry; clients fetch the store's current address from the scheduler automatically",
         retryable: true, alias: "KV:Raftstore:StoreNotMatch"
     }
     EntryTooLarge = "TK5006" {
-        title: "the command is too large",
-        cause: "All changes of one request travel as one log entry.",
+        title: "Raft entry is too large",
+        cause: "All writes of a request are replicated as one Raft log entry, which is limited to 12 MiB.",
         remedy: "send smaller batches",
         retryable: false, alias: "KV:Raftstore:EntryTooLarge"
     }
     ServerIsBusy = "TK5008" {
-        title: "the store is busy",
-        cause: "A queue or memory budget is full; the message says which.",
-        remedy: "send less at once, or try again later",
+        title: "server is busy",
+        cause: "A queue or memory quota is full, or the server is temporarily unable to serve the request. The error message gives the reason.",
+        remedy: "reduce the number of concurrent requests, or retry later",
         retryable: true, alias: "KV:Raftstore:ServerIsBusy"
     }
     Undetermined = "TK5009" {
-        title: "the outcome of a write is not known",
-        cause: "The store stopped, or the time ran out, between accepting the write and answering it.",
-        remedy: "read the key; repeat only what may happen twice",
+        title: "write outcome is unknown",
+        cause: "The store stopped, or the request timed out, after the write was accepted but before a response arrived. The write may or may not have been applied.",
+        remedy: "read the key to check the result, and retry only idempotent writes",
         retryable: false, alias: ""
     }
     DataIsNotReady = "TK5010" {
-        title: "the replica is not complete up to that moment",
-        cause: "The request asked for a stale read (stale_read) of a moment up to which this replica does not know its data to be complete. Open transactions hold that back.",
-        remedy: "ask the leader; moments that lie a few times resolved-ts.advance-ts-interval back are complete everywhere",
+        title: "replica is not ready for the stale read",
+        cause: "The timestamp of the stale read (stale_read) is above the replica's safe timestamp, so the replica may be missing writes. Open transactions hold back the safe timestamp.",
+        remedy: "read from the leader, or use a timestamp that is older than a few times resolved-ts.advance-ts-interval",
         retryable: true, alias: "KV:Raftstore:DataIsNotReady"
     }
     DiskIo = "TK6001" {
-        title: "the disk failed",
-        cause: "A write, sync or read of the data directory returned an error.",
-        remedy: "check the disk and the system log, then start the store again",
+        title: "disk I/O error",
+        cause: "A read, write or fsync failed, usually in the data directory.",
+        remedy: "check the disk and the system log, then restart the store",
         retryable: false, alias: ""
     }
     DiskFull = "TK6002" {
-        title: "the disk is full",
-        cause: "No space is left in the data directory; reads still work.",
-        remedy: "free or add space",
+        title: "disk is full",
+        cause: "The disk that holds the data directory has too little free space. Writes are rejected, but reads still work.",
+        remedy: "free up or add disk space",
         retryable: true, alias: "KV:Raftstore:DiskFull"
     }
     Corrupt = "TK6003" {
-        title: "stored bytes are damaged",
-        cause: "A checksum does not match: the disk, memory or somebody changed the file.",
-        remedy: "move the corrupt directory away and start the node on an empty one, which copies its data from the other replicas; without other replicas, run `tinykv recover regions` (store) or `tinykv recover scheduler`, then `tinykv restore --only-missing`",
+        title: "data is corrupt",
+        cause: "Stored data failed a checksum or consistency check. Likely causes are a disk fault, a memory fault, or another program modifying the files.",
+        remedy: "move the corrupt directory aside and start the node with an empty one, so that it copies its data from the other replicas; if there are no other replicas, run `tinykv recover regions` (for a store) or `tinykv recover scheduler`, then `tinykv restore --only-missing`",
         retryable: false, alias: ""
     }
     Poisoned = "TK6004" {
-        title: "the store has stopped after a disk failure",
-        cause: "After a failed sync nothing may be assumed durable, so nothing more is acknowledged.",
-        remedy: "see the first error in the log, repair the disk, start the store again",
+        title: "node stopped after a disk failure",
+        cause: "A write or fsync failed earlier, so the state of the data on disk is unknown. The node acknowledges no further writes.",
+        remedy: "find the first error in the log, repair the disk, and restart the node",
         retryable: false, alias: ""
     }
     BackupStorage = "TK8001" {
-        title: "the place of the backups fails",
-        cause: "A file there can't be written, read or removed; the message has the reason.",
-        remedy: "check that the folder is there, that you may write to it, and that its disk has room; then repeat the command, which goes on where it was",
+        title: "backup storage error",
+        cause: "A file in the backup storage cannot be written, read or deleted. The error message gives the reason.",
+        remedy: "check that the backup location exists, is writable and has free space, then rerun the command to resume",
         retryable: false, alias: ""
     }
     BackupDamaged = "TK8002" {
-        title: "a backup is damaged",
-        cause: "A file of it is missing, or has other bytes than were written.",
-        remedy: "`tinykv backup verify DIR` says which backups are whole; `tinykv restore DIR --backup NAME` takes one of them",
+        title: "backup is corrupt",
+        cause: "A file in the backup is missing, or its contents differ from what was written.",
+        remedy: "run `tinykv backup verify DIR` to find an intact backup, and restore it with `tinykv restore DIR --backup NAME`",
         retryable: false, alias: ""
     }
     BackupNotFound = "TK8003" {
-        title: "there is no such backup",
-        cause: "The folder has no backup, or none of that name.",
-        remedy: "`tinykv backup list DIR` shows what is there",
+        title: "backup not found",
+        cause: "The backup storage contains no backups, or none with the given name.",
+        remedy: "run `tinykv backup list DIR` to see the available backups",
         retryable: false, alias: ""
     }
     BackupInUse = "TK8004" {
-        title: "somebody else writes to the place of the backups",
-        cause: "Only one backup or prune at a time may write to a repository.",
-        remedy: "wait until the other command has finished, and rerun this one",
+        title: "backup storage is locked",
+        cause: "Another backup or prune command is writing to the same backup storage. Only one can run at a time.",
+        remedy: "wait for the other command to finish, then rerun this one",
         retryable: true, alias: ""
     }
     RestoreOccupied = "TK8005" {
-        title: "the cluster has other data where the backup goes",
-        cause: "A restore adds what is missing, and neither replaces nor removes anything unless it is told to.",
-        remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys equal to the backup, or --prefix a/ --to b/ to restore beside them",
+        title: "restore conflicts with the target cluster",
+        cause: "The cluster has keys in the restored range that differ from the backup, or has no matching keyspace. By default, a restore never overwrites or deletes keys.",
+        remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys match the backup, or --prefix a/ --to b/ to restore under a different prefix",
         retryable: false, alias: ""
     }
     BackupOutdated = "TK8006" {
-        title: "old versions were removed while the backup read them",
-        cause: "Somebody moved the GC safe point without asking who still needs versions, or the backup was cut off from the scheduler for an hour.",
-        remedy: "begin again: what was stored already is not stored twice",
+        title: "GC removed versions that the backup needed",
+        cause: "The GC safe point passed the backup's timestamp. Either a client advanced it without checking the service safe points, or the backup could not reach the scheduler for an hour.",
+        remedy: "rerun the backup, which reuses the data that it has already stored",
         retryable: true, alias: ""
     }
     Bug = "TK9001" {
-        title: "this is a bug in tinykv",
-        cause: "The program found itself in a state that it holds impossible.",
-        remedy: "please report it with the log",
+        title: "internal error",
+        cause: "An internal invariant was violated. This is a bug in tinykv.",
+        remedy: "report the bug and include the log",
         retryable: false, alias: ""
     }
 }
 
 impl Code {
-    /// The row of this code.
+    /// Returns the catalogue entry for this code.
     pub fn entry(self) -> &'static Entry {
         &CATALOGUE[self as usize]
     }
 
-    /// Finds a code by its text ("TK4101", case-insensitive, the `TK` may be left out).
+    /// Parses a code such as "TK4101". Parsing is case-insensitive, and the `TK` prefix is
+    /// optional.
     pub fn parse(text: &str) -> Option<Code> {
         let text = text.trim().to_ascii_uppercase();
         let text = if text.starts_with("TK") { text } else { format!("TK{text}") };
@@ -487,7 +489,7 @@ mod tests {
     #[test]
     fn rows_are_complete_unique_and_ordered() {
         for pair in CATALOGUE.windows(2) {
-            assert!(pair[0].code < pair[1].code, "{} is not before {}", pair[0].code, pair[1].code);
+            assert!(pair[0].code < pair[1].code, "{} should sort before {}", pair[0].code, pair[1].code);
         }
         for (entry, code) in CATALOGUE.iter().zip(Code::ALL) {
             assert!(entry.code.len() == 6 && entry.code.starts_with("TK"), "{}", entry.code);

@@ -1,14 +1,14 @@
-//! Column families: three ordered maps that share snapshots and atomic batches.
+//! Column families: three ordered maps that share snapshots and atomic write batches.
 
 use std::fmt;
 
-/// A column family of the user's data.
+/// A column family for user data.
 ///
-/// Raw commands may name any of them; transactions keep values in `Default`, locks in `Lock` and commit records
-/// in `Write`.
+/// Raw commands can use any of them. Transactions store values in `Default`, locks in `Lock` and
+/// commit records in `Write`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cf {
-    /// Values. What a raw command without a column family means.
+    /// Values. Raw commands use it unless they name another column family.
     #[default]
     Default,
     /// Locks of open transactions.
@@ -18,10 +18,10 @@ pub enum Cf {
 }
 
 impl Cf {
-    /// All column families, in the order in which they are stored and counted.
+    /// All column families, ordered by their on-disk id.
     pub const ALL: [Cf; 3] = [Cf::Default, Cf::Lock, Cf::Write];
 
-    /// The number on disk.
+    /// Returns the on-disk id.
     pub fn to_byte(self) -> u8 {
         match self {
             Cf::Default => 0,
@@ -30,12 +30,12 @@ impl Cf {
         }
     }
 
-    /// Reads the number on disk.
+    /// Decodes an on-disk id, or returns `None` if it is unknown.
     pub fn from_byte(byte: u8) -> Option<Cf> {
         Cf::ALL.get(usize::from(byte)).copied()
     }
 
-    /// The name on the wire and on disk.
+    /// Returns the name used on the wire and on disk.
     pub fn name(self) -> &'static str {
         match self {
             Cf::Default => "default",
@@ -44,7 +44,8 @@ impl Cf {
         }
     }
 
-    /// Reads a name from the wire; `""` is `default`. An unknown name is `None`.
+    /// Parses a column family name, or returns `None` if it is unknown. An empty name means
+    /// `default`.
     pub fn parse(name: &str) -> Option<Cf> {
         match name {
             "" | "default" => Some(Cf::Default),

@@ -1,53 +1,56 @@
-//! How numbers, strings and records lie in bytes, on disk and between stores. No protobuf below the services.
+//! The binary encoding of integers, strings and records, used on disk and between stores. Protobuf
+//! is only used at the gRPC layer.
 //!
-//! Fixed-width integers are big-endian. A record is `length u32 | CRC32C u32 | version u8 | payload`, where the
-//! length counts version and payload and the checksum covers length, version and payload (docs/formats.md).
+//! Fixed-width integers are big-endian. A record is
+//! `length u32 | CRC32C u32 | version u8 | payload`. The length counts the version and the payload.
+//! The checksum covers the length, the version and the payload (docs/formats.md).
 
 use crate::Bytes;
 
-/// Why bytes could not be read.
+/// An error while decoding binary data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end before the value does.
-    #[error("the bytes end before the value does")]
+    /// The input ended in the middle of a value.
+    #[error("unexpected end of data")]
     Truncated,
-    /// The checksum does not match the bytes.
+    /// The stored checksum does not match the data.
     #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
-        /// What the record says.
+        /// The checksum stored in the record.
         stored: u32,
-        /// What its bytes give.
+        /// The checksum computed from the record's bytes.
         computed: u32,
     },
-    /// A value that no encoder writes.
-    #[error("no valid {0}")]
+    /// A value that no encoder produces. The string names the invalid item.
+    #[error("invalid {0}")]
     Invalid(&'static str),
-    /// Written by a newer version.
-    #[error("version {found} is newer than {known}, the newest one known")]
+    /// The data has a newer format version than this binary supports.
+    #[error("format version {found} is newer than the latest supported version {known}")]
     Newer {
-        /// The version of the bytes.
+        /// The format version of the data.
         found: u32,
-        /// The newest version that this code reads.
+        /// The latest version that this binary can read.
         known: u32,
     },
-    /// A kind of something that is not known, where a checksum says that it was written so.
-    #[error("{0} of a newer version")]
+    /// An unknown type tag in data with a valid checksum, which means that a newer version wrote
+    /// it.
+    #[error("{0} written by a newer version")]
     NewerKind(&'static str),
 }
 
 impl DecodeError {
-    /// Whether nothing is wrong with the bytes but that this program is too old for them.
+    /// Returns true if the data is intact but requires a newer binary.
     pub fn is_newer(&self) -> bool {
         matches!(self, DecodeError::Newer { .. } | DecodeError::NewerKind(_))
     }
 }
 
-/// Bytes of a record before its payload: length, checksum, version.
+/// The size of a record header: length, checksum and version.
 pub const RECORD_HEADER: usize = 4 + 4 + 1;
 
-/// Appends one record with `payload` to `out`.
+/// Appends a record with the given version and payload to `out`.
 pub fn put_record(out: &mut Vec<u8>, version: u8, payload: &[u8]) {
-    let len = u32::try_from(payload.len() + 1).expect("a record is smaller than 4 GiB");
+    let len = u32::try_from(payload.len() + 1).expect("record should be smaller than 4 GiB");
     let crc = record_checksum(len, version, payload);
     out.reserve(RECORD_HEADER + payload.len());
     out.extend_from_slice(&len.to_be_bytes());
@@ -56,7 +59,8 @@ pub fn put_record(out: &mut Vec<u8>, version: u8, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// Reads the record at the front of `bytes`: its version, its payload and how many bytes it took.
+/// Decodes the record at the start of `bytes`. Returns its version, its payload and its total
+/// encoded length.
 pub fn get_record(bytes: &[u8]) -> Result<(u8, &[u8], usize), DecodeError> {
     let mut reader = Reader::new(bytes);
     let len = reader.u32()?;
@@ -76,78 +80,78 @@ fn record_checksum(len: u32, version: u8, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, payload)
 }
 
-/// Appends values to a byte string. The counterpart of [`Reader`].
+/// Encodes values into a byte buffer. [`Reader`] decodes them.
 #[derive(Debug, Default)]
 pub struct Writer {
     out: Vec<u8>,
 }
 
 impl Writer {
-    /// An empty byte string.
+    /// Creates an empty writer.
     pub fn new() -> Writer {
         Writer::default()
     }
 
-    /// The same, for somebody who knows how many bytes it will have: they are never moved.
+    /// Creates an empty writer that can hold `bytes` bytes without reallocating.
     pub fn with_capacity(bytes: usize) -> Writer {
         Writer { out: Vec::with_capacity(bytes) }
     }
 
-    /// One byte.
+    /// Appends a `u8`.
     pub fn u8(&mut self, value: u8) -> &mut Writer {
         self.out.push(value);
         self
     }
 
-    /// Two bytes, big-endian.
+    /// Appends a big-endian `u16`.
     pub fn u16(&mut self, value: u16) -> &mut Writer {
         self.out.extend_from_slice(&value.to_be_bytes());
         self
     }
 
-    /// Four bytes, big-endian.
+    /// Appends a big-endian `u32`.
     pub fn u32(&mut self, value: u32) -> &mut Writer {
         self.out.extend_from_slice(&value.to_be_bytes());
         self
     }
 
-    /// Eight bytes, big-endian.
+    /// Appends a big-endian `u64`.
     pub fn u64(&mut self, value: u64) -> &mut Writer {
         self.out.extend_from_slice(&value.to_be_bytes());
         self
     }
 
-    /// A length of four bytes, then the bytes.
+    /// Appends a byte string, prefixed with its length as a `u32`.
     pub fn bytes(&mut self, value: &[u8]) -> &mut Writer {
-        self.u32(u32::try_from(value.len()).expect("a byte string is smaller than 4 GiB"));
+        self.u32(u32::try_from(value.len()).expect("byte string should be smaller than 4 GiB"));
         self.out.extend_from_slice(value);
         self
     }
 
-    /// What was written.
+    /// Returns the encoded bytes and leaves the writer empty.
     pub fn finish(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out)
     }
 }
 
-/// Reads values from the front of a byte string.
+/// Decodes values sequentially from a byte slice.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    /// Reads from `bytes`.
+    /// Creates a reader positioned at the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader { rest: bytes }
     }
 
-    /// How much is left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// The next `len` bytes.
+    /// Reads the next `len` bytes.
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (taken, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.rest = rest;
@@ -160,48 +164,48 @@ impl<'a> Reader<'a> {
         Ok(*array)
     }
 
-    /// One byte.
+    /// Reads a `u8`.
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Two bytes, big-endian.
+    /// Reads a big-endian `u16`.
     pub fn u16(&mut self) -> Result<u16, DecodeError> {
         self.array().map(u16::from_be_bytes)
     }
 
-    /// Four bytes, big-endian.
+    /// Reads a big-endian `u32`.
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         self.array().map(u32::from_be_bytes)
     }
 
-    /// Eight bytes, big-endian.
+    /// Reads a big-endian `u64`.
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// A length of four bytes, then the bytes.
+    /// Reads a byte string that is prefixed with its length as a `u32`.
     pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.u32()?;
         self.take(len as usize)
     }
 
-    /// Like [`bytes`](Reader::bytes), copied.
+    /// Like [`bytes`](Reader::bytes), but returns a copy.
     pub fn owned(&mut self) -> Result<Bytes, DecodeError> {
         self.bytes().map(Bytes::copy_from_slice)
     }
 
-    /// Like [`bytes`](Reader::bytes), as text.
+    /// Like [`bytes`](Reader::bytes), but decodes the bytes as UTF-8.
     pub fn text(&mut self) -> Result<String, DecodeError> {
         String::from_utf8(self.bytes()?.to_vec()).map_err(|_| DecodeError::Invalid("UTF-8 text"))
     }
 
-    /// Refuses bytes that nobody read.
+    /// Returns an error if any bytes remain unread.
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(DecodeError::Invalid("end of value: bytes are left over"))
+            Err(DecodeError::Invalid("value: trailing bytes"))
         }
     }
 }
@@ -237,7 +241,7 @@ mod tests {
         for bit in 0..out.len() * 8 {
             let mut damaged = out.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(get_record(&damaged).is_err(), "bit {bit}");
+            assert!(get_record(&damaged).is_err(), "flip of bit {bit} was not detected");
         }
     }
 

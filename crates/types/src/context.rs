@@ -1,39 +1,43 @@
-//! What a request says about where it was meant to go.
+//! The routing information and options that accompany each request.
 
 use crate::{ApiVersion, ClusterId, PeerId, RegionEpoch, RegionId, StoreId};
 
-/// Where a client believes the keys of a request to be. The store checks every part of it.
+/// The cluster, region and peer that a client addressed a request to. The store validates them
+/// before it serves the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequestContext {
-    /// The cluster that the client believes it talks to; 0 when the request carried none.
+    /// The target cluster, or 0 if the request did not specify one.
     pub cluster_id: ClusterId,
-    /// The region; 0 when the request carried none.
+    /// The target region, or 0 if the request did not specify one.
     pub region_id: RegionId,
-    /// The epoch of the region as the client knows it; `None` when the request carried none.
+    /// The region epoch that the client has cached, if the request included one.
     pub epoch: Option<RegionEpoch>,
-    /// The peer and its store; 0 when the request carried none.
+    /// The target peer, or 0 if the request did not specify one.
     pub peer_id: PeerId,
-    /// The store that the client believes it talks to.
+    /// The target store, or 0 if the request did not specify one.
     pub store_id: StoreId,
-    /// Which key layout the client uses.
+    /// The client's API version, which determines the key format.
     pub api_version: ApiVersion,
-    /// Whether a follower may answer a read, after it has asked its leader.
+    /// Whether a follower may serve the read after fetching a read index from the leader.
     pub replica_read: bool,
-    /// Whether any peer may answer a read of a moment for which its data are complete, without asking.
+    /// Whether any peer may serve the read locally, provided that the read timestamp is at or below
+    /// its safe timestamp.
     pub stale_read: bool,
-    /// Whether a write may take of the space that a store whose disk is almost full keeps for the ends of transactions
-    /// (`disk_full_opt`).
+    /// Whether the write may use the space that an almost full store reserves for commits and
+    /// rollbacks (`disk_full_opt`).
     pub allowed_on_almost_full: bool,
 }
 
 impl RequestContext {
-    /// The same for a request that only the leader serves.
+    /// Returns a copy with replica reads and stale reads disabled, so that only the leader serves
+    /// the request.
     pub fn for_leader(&self) -> RequestContext {
         RequestContext { replica_read: false, stale_read: false, ..*self }
     }
 
-    /// Whether a follower may answer a read of the present, after it has asked its leader. Raw data have no past: who would
-    /// take old ones gets the present.
+    /// Returns true if a follower may serve a current read after fetching a read index from the
+    /// leader. Raw data has no MVCC history, so a raw stale read is served as a current follower
+    /// read.
     pub fn takes_followers(&self) -> bool {
         self.replica_read || self.stale_read
     }

@@ -1,121 +1,121 @@
-//! Why a request was not served by the peer that got it, and what the caller does about an error.
+//! Region errors, and the error classes that tell callers how to react to a failure.
 
 use std::time::Duration;
 
 use crate::{Bytes, Code, Peer, PeerId, Region, RegionId, StoreId, TimeStamp};
 
-/// What the caller of a failed request does next. Clients, services and metrics switch on this.
+/// How the caller should handle an error. Clients, services and metrics branch on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorClass {
-    /// The request went to the wrong place: refresh the route, try again.
+    /// The request was misrouted. Refresh the route and retry.
     Reroute,
-    /// Too much work at the moment: wait, try again.
+    /// The server is temporarily unable to serve the request. Back off and retry.
     BackOff,
-    /// The data forbids it (a lost comparison, a lock): the user decides.
+    /// The request conflicts with existing data, e.g. a lock or a failed compare-and-swap. The
+    /// application decides what to do.
     Conflict,
-    /// The request makes no sense and never will.
+    /// The request is invalid, and retrying cannot help.
     Invalid,
-    /// It may or may not have taken effect; only idempotent requests may be retried.
+    /// The request may or may not have been applied. Only idempotent requests are safe to retry.
     Undetermined,
-    /// This process can't go on (I/O, corruption): the store stops. Never sent as an answer.
+    /// An I/O error or corruption that stops the store. It is never sent in a response.
     Fatal,
 }
 
-/// Why a request was not served in this region by this peer.
+/// The reason why a peer did not serve a request for its region.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegionError {
-    /// Another peer leads the region, or none does at the moment.
+    /// Another peer is the leader, or the region currently has no leader.
     #[error("not leader of region {region}")]
     NotLeader {
-        /// Which region.
+        /// The requested region.
         region: RegionId,
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<Peer>,
     },
-    /// The store has no peer of that region (also: the request named none).
-    #[error("region {region} is not on this store")]
+    /// The store has no peer of the region, or the request did not specify a region.
+    #[error("region {region} not found on this store")]
     RegionNotFound {
-        /// Which region.
+        /// The requested region.
         region: RegionId,
     },
-    /// The region has changed since the client learnt its route.
-    #[error("the epoch of the region has changed")]
+    /// The region epoch changed after the client cached its route.
+    #[error("region epoch does not match")]
     EpochNotMatch {
-        /// All regions that cover the range now; bounds in stored form.
+        /// The regions that now cover the range, with their bounds in stored form.
         regions: Vec<Region>,
     },
-    /// The key lies outside of the region that the request named.
+    /// The key is outside the range of the requested region.
     #[error("key {} is not in region {}", crate::key::display(key), region.id)]
     KeyNotInRegion {
-        /// The key, in the form that the region's bounds have.
+        /// The key, in the same encoding as the region's bounds.
         key: Bytes,
-        /// The region.
+        /// The requested region.
         region: Box<Region>,
     },
-    /// The request was meant for another store; addresses were reused.
-    #[error("this is store {actual}, the request is for store {request}")]
+    /// The request was meant for another store, usually because its address was reused.
+    #[error("request for store {request} was sent to store {actual}")]
     StoreNotMatch {
-        /// The store in the request.
+        /// The store id in the request.
         request: StoreId,
-        /// This store.
+        /// The id of the store that received the request.
         actual: StoreId,
     },
-    /// A queue or budget is full.
+    /// A queue or memory quota is full.
     #[error("server is busy: {reason}")]
     ServerIsBusy {
-        /// Which bound was hit.
+        /// Describes the limit that was hit.
         reason: String,
-        /// When to try again.
+        /// How long the client should wait before retrying.
         retry_after: Duration,
     },
-    /// A peer cannot show a moment of the past without asking: as far as it knows, its data are complete up to an earlier
-    /// one only.
-    #[error("peer {peer} of region {region} can show the past up to {safe_ts} only")]
+    /// The peer cannot serve a stale read, because the read timestamp is above its safe timestamp.
+    #[error("peer {peer} of region {region} can only serve stale reads up to timestamp {safe_ts}")]
     DataIsNotReady {
-        /// Which region.
+        /// The requested region.
         region: RegionId,
-        /// Which peer.
+        /// The peer that received the read.
         peer: PeerId,
-        /// Up to where its data are complete; zero: it does not know.
+        /// The timestamp up to which the peer's data is complete, or zero if unknown.
         safe_ts: TimeStamp,
     },
-    /// The command is larger than a log entry may be.
+    /// The command exceeds the maximum size of a Raft log entry.
     #[error(
-        "the command has {size} bytes, a log entry of region {region} at most {}",
+        "command of {size} bytes for region {region} exceeds the Raft entry limit of {} bytes",
         crate::limits::ENTRY_BYTES_MAX
     )]
     RaftEntryTooLarge {
-        /// Which region.
+        /// The requested region.
         region: RegionId,
-        /// Bytes of the command.
+        /// The size of the command in bytes.
         size: u64,
     },
-    /// A change of the region makes no sense, and never will from where the region is.
+    /// The requested change is invalid in the region's current state, and retrying cannot help.
     #[error("region {region}: {reason}")]
     Invalid {
-        /// Which region.
+        /// The requested region.
         region: RegionId,
-        /// What is wrong with it.
+        /// Why the change is invalid.
         reason: String,
     },
-    /// The store has no space left: it takes nothing that needs more.
-    #[error("store {store} has no space left for region {region}")]
+    /// The store's disk is full, so it rejects writes that need more space.
+    #[error("cannot write to region {region}: store {store} has no space left")]
     DiskFull {
-        /// The store.
+        /// The store whose disk is full.
         store: StoreId,
-        /// Which region was to be written.
+        /// The region of the rejected write.
         region: RegionId,
     },
-    /// The outcome is not known. Nothing may be retried blindly.
-    #[error("the outcome is not known: {reason}")]
+    /// The request may or may not have been applied, so it must not be retried blindly.
+    #[error("outcome is unknown: {reason}")]
     Undetermined {
-        /// What happened.
+        /// Why the outcome is unknown.
         reason: String,
     },
 }
 
 impl RegionError {
-    /// What the caller does next.
+    /// Returns the error's class, which tells the caller how to react.
     pub fn class(&self) -> ErrorClass {
         match self {
             RegionError::NotLeader { .. }
@@ -133,7 +133,7 @@ impl RegionError {
         }
     }
 
-    /// The row of the catalogue.
+    /// Returns the error's catalogue code.
     pub fn code(&self) -> Code {
         match self {
             RegionError::NotLeader { .. } => Code::NotLeader,

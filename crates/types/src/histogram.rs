@@ -1,29 +1,29 @@
-//! Counts of values, for metrics.
+//! A fixed-size histogram for metrics.
 
-/// Counts of values by powers of two: bucket 0 counts zeros, bucket `i` the values from `2^(i-1)` up to but without
-/// `2^i`, and the last one everything above.
+/// A histogram with power-of-two buckets. Bucket 0 counts zeros, and bucket `i` counts values in
+/// `2^(i-1)..2^i`. The last bucket has no upper bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Histogram<const N: usize> {
-    /// How many values each bucket has.
+    /// The number of values in each bucket.
     pub buckets: [u64; N],
     /// The sum of all values.
     pub sum: u64,
 }
 
 impl<const N: usize> Histogram<N> {
-    /// Counts `value`.
+    /// Records `value`.
     pub fn add(&mut self, value: u64) {
         self.buckets[Histogram::<N>::bucket(value)] += 1;
         self.sum = self.sum.saturating_add(value);
     }
 
-    /// The bucket that counts `value`.
+    /// Returns the index of the bucket for `value`.
     pub fn bucket(value: u64) -> usize {
         let bits = (u64::BITS - value.leading_zeros()) as usize;
         bits.min(N - 1)
     }
 
-    /// The smallest value that bucket `index` does not count; `None` for the last one.
+    /// Returns the exclusive upper bound of bucket `index`, or `None` for the last bucket.
     pub fn bound(index: usize) -> Option<u64> {
         (index + 1 < N).then(|| 1 << index)
     }

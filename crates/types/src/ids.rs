@@ -1,4 +1,4 @@
-//! Identifiers. Each is a number that the scheduler hands out once and never again; 0 means "none" on the wire.
+//! Typed ids. The scheduler allocates them and never reuses one. On the wire, 0 means "none".
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Whether this is the wire's "no such thing".
+            /// Returns true if the id is 0, which means "none" on the wire.
             pub fn is_none(self) -> bool {
                 self.0 == 0
             }
@@ -30,18 +30,19 @@ macro_rules! id {
 }
 
 id! {
-    /// A cluster. Drawn once at its first start; every request to the scheduler names it.
+    /// A cluster id, generated when the cluster first starts. Every request to the scheduler
+    /// includes it.
     ClusterId
 }
 id! {
-    /// A store: one storage process with one data directory.
+    /// The id of a store, i.e. a storage server with its own data directory.
     StoreId
 }
 id! {
-    /// A region: one contiguous key range.
+    /// The id of a region, i.e. a contiguous key range.
     RegionId
 }
 id! {
-    /// A peer: the replica of one region on one store.
+    /// The id of a peer, i.e. one region's replica on one store.
     PeerId
 }

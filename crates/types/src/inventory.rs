@@ -1,56 +1,57 @@
-//! What a store holds: all that is left of a cluster's knowledge when its scheduler is lost, and of a region when the
-//! majority of its replicas is.
+//! A store's report of its replicas. Recovery uses these reports to rebuild a lost scheduler, or to
+//! repair a region that has lost its quorum.
 
 use crate::{ApiMode, ClusterId, PeerId, Region, Seen, StoreId};
 
-/// An entry of a region's log. Of two logs the one whose last entry is greater has everything that was ever committed, if
-/// one of them has it: that is how Raft elects.
+/// A position in a region's Raft log, ordered by term and then by index. This is the order used in
+/// Raft elections: if either of two logs contains all committed entries, the one with the greater
+/// last position does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPoint {
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
 }
 
-/// What a store has of a region.
+/// How much of a region's data a replica contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Holds {
-    /// Its data, up to an entry.
+    /// The complete data, as of the applied index.
     #[default]
     Data,
-    /// A part of its data: a snapshot is taking their place.
+    /// Partial data, because a snapshot is being applied.
     Part,
-    /// Nothing any more: the peer was destroyed, and the region is the one that was known last.
+    /// No data, because the peer was destroyed. Only the last known region metadata remains.
     Nothing,
 }
 
-/// A store's peer of a region, as the store remembers it durably.
+/// The persisted state of one peer on a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replica {
-    /// The region, as it is applied there.
+    /// The region metadata as of the applied index.
     pub region: Region,
-    /// The peer on that store.
+    /// The peer's id.
     pub peer: PeerId,
-    /// What there is of the region.
+    /// How much of the region's data is present.
     pub holds: Holds,
-    /// The last entry that is applied.
+    /// The last applied log entry.
     pub applied: LogPoint,
-    /// The last entry of its log.
+    /// The last entry in the peer's Raft log.
     pub last: LogPoint,
 }
 
-/// Everything that a store knows of its cluster.
+/// A store's persisted knowledge of its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventory {
-    /// Which cluster.
+    /// The cluster that the store belongs to.
     pub cluster_id: ClusterId,
-    /// Which store.
+    /// The store's id.
     pub store_id: StoreId,
-    /// Which commands the cluster takes.
+    /// The cluster's API mode.
     pub api_mode: ApiMode,
-    /// The ids and timestamps that must not be handed out again.
+    /// The highest ids and timestamps that the store has seen, which must not be allocated again.
     pub seen: Seen,
-    /// Its peers, by region.
+    /// The store's peers, one per region.
     pub replicas: Vec<Replica>,
 }

@@ -1,56 +1,60 @@
-//! Keys: ranges and the memcomparable encoding.
+//! Key ranges and the memcomparable key encoding.
 //!
-//! The memcomparable encoding (`mce`) keeps the order of byte strings although something is appended: eight bytes
-//! of key are followed by a marker, `0xFF` when another group follows, else `0xFF` minus the number of zero bytes
-//! that fill the group up. It is TiKV's and MyRocks' layout. Transactional keys and every key of API V2 are stored
-//! in it; region bounds are then whole groups.
+//! The memcomparable encoding (`mce`) preserves the order of byte strings even when a suffix, such
+//! as a timestamp, is appended. The key is split into groups of eight bytes, each followed by a
+//! marker. The marker is `0xFF` if another group follows. The last group is padded with zeros, and
+//! its marker is `0xFF` minus the number of padding bytes.
+//!
+//! TiKV and MyRocks use the same format. Transactional keys and all API V2 keys are stored in it,
+//! and their region bounds consist of complete groups.
 
 use crate::Bytes;
 
-/// Bytes of key in a group.
+/// The number of key bytes in a group.
 const GROUP: usize = 8;
-/// Bytes of a group with its marker.
+/// The size of a group including its marker.
 const ENCODED_GROUP: usize = GROUP + 1;
-/// The marker of a full group.
+/// The marker of a group without padding.
 const MARKER: u8 = 0xFF;
 
-/// Keys from `start` on, up to but without `end`. An empty `start` is before every key, an empty `end` after all.
+/// The half-open key range `[start, end)`. An empty `start` or `end` is unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct KeyRange {
-    /// The first key.
+    /// The inclusive lower bound.
     pub start: Bytes,
-    /// The key after the last; empty for no bound.
+    /// The exclusive upper bound, or empty if there is none.
     pub end: Bytes,
 }
 
 impl KeyRange {
-    /// A range from `start` up to but without `end`.
+    /// Creates the range `[start, end)`.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> KeyRange {
         KeyRange { start: start.into(), end: end.into() }
     }
 
-    /// Every key.
+    /// Returns the range that contains all keys.
     pub fn all() -> KeyRange {
         KeyRange::default()
     }
 
-    /// Whether `key` lies inside.
+    /// Returns true if the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && (self.end.is_empty() || key < &self.end[..])
     }
 
-    /// Whether no key lies inside.
+    /// Returns true if the range contains no keys.
     pub fn is_empty(&self) -> bool {
         !self.end.is_empty() && self.end <= self.start
     }
 
-    /// Whether every key of `other` lies inside.
+    /// Returns true if the range contains every key in `other`.
     pub fn covers(&self, other: &KeyRange) -> bool {
         self.start <= other.start
             && (self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end))
     }
 
-    /// The keys that lie in both; empty (`end <= start`) when there are none.
+    /// Returns the intersection of the two ranges. If they are disjoint, the result has
+    /// `end <= start`.
     pub fn intersect(&self, other: &KeyRange) -> KeyRange {
         let start = self.start.clone().max(other.start.clone());
         let end = match (self.end.is_empty(), other.end.is_empty()) {
@@ -62,12 +66,12 @@ impl KeyRange {
     }
 }
 
-/// Length of the memcomparable form of a key of `len` bytes.
+/// Returns the length of the memcomparable encoding of a key of `len` bytes.
 pub const fn encoded_len(len: usize) -> usize {
     (len / GROUP + 1) * ENCODED_GROUP
 }
 
-/// Appends the memcomparable form of `key` to `out`.
+/// Appends the memcomparable encoding of `key` to `out`.
 pub fn encode_into(key: &[u8], out: &mut Vec<u8>) {
     out.reserve(encoded_len(key.len()));
     let mut groups = key.chunks_exact(GROUP);
@@ -82,22 +86,23 @@ pub fn encode_into(key: &[u8], out: &mut Vec<u8>) {
     out.push(MARKER - padding as u8);
 }
 
-/// The memcomparable form of `key`.
+/// Returns the memcomparable encoding of `key`.
 pub fn encode(key: &[u8]) -> Bytes {
     let mut out = Vec::new();
     encode_into(key, &mut out);
     out.into()
 }
 
-/// Reads one memcomparable key at the front of `encoded`; returns it and how many bytes it took.
+/// Decodes the memcomparable key at the start of `encoded`. Returns the key and the number of bytes
+/// consumed.
 ///
-/// `None`: cut short, a marker that no encoder writes, or fill bytes that are not zero.
+/// Returns `None` if the input is truncated, has an invalid marker, or has non-zero padding.
 pub fn decode(encoded: &[u8]) -> Option<(Vec<u8>, usize)> {
     let mut key = Vec::new();
     decode_into(encoded, &mut key).map(|read| (key, read))
 }
 
-/// The same for many keys in turn: `key` is replaced, and keeps its buffer.
+/// Like [`decode`], but overwrites `key`, so that callers can reuse its buffer.
 pub fn decode_into(encoded: &[u8], key: &mut Vec<u8>) -> Option<usize> {
     key.clear();
     key.reserve(encoded.len() / ENCODED_GROUP * GROUP);
@@ -117,7 +122,8 @@ pub fn decode_into(encoded: &[u8], key: &mut Vec<u8>) -> Option<usize> {
     None
 }
 
-/// How many bytes at the front of `encoded` are one memcomparable key; `None` as for [`decode`]. Copies nothing.
+/// Returns the length of the memcomparable key at the start of `encoded`, without copying it.
+/// Returns `None` in the same cases as [`decode`].
 pub fn encoded_prefix_len(encoded: &[u8]) -> Option<usize> {
     let is_last = |group: &[u8]| group.len() < ENCODED_GROUP || group[GROUP] != MARKER;
     let at = encoded.chunks(ENCODED_GROUP).position(is_last)?;
@@ -127,12 +133,13 @@ pub fn encoded_prefix_len(encoded: &[u8]) -> Option<usize> {
     is_filled.then_some((at + 1) * ENCODED_GROUP)
 }
 
-/// Reads a stored key that is one memcomparable key and nothing else.
+/// Like [`decode`], but returns `None` if any bytes follow the key.
 pub fn decode_exact(encoded: &[u8]) -> Option<Vec<u8>> {
     decode(encoded).filter(|(_, read)| *read == encoded.len()).map(|(key, _)| key)
 }
 
-/// The smallest key that is greater than every key that begins with `prefix`; empty (no bound) if there is none.
+/// Returns the smallest key that is greater than all keys with `prefix`. Returns an empty key,
+/// meaning unbounded, if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.last_mut() {
@@ -145,7 +152,8 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// `key` as people see it in errors and logs: text where printable, `\xNN` elsewhere, at most 64 bytes of it.
+/// Formats a key for errors and logs. Non-printable bytes are escaped as `\xNN`, and the key is
+/// truncated after 64 bytes.
 pub fn display(key: &[u8]) -> String {
     const SHOWN: usize = 64;
     let mut out = String::new();
@@ -221,15 +229,15 @@ mod tests {
         assert_eq!(
             decode(&[1, 0, 0, 0, 0, 0, 0, 0, 0xff]),
             None,
-            "a group that announces another one"
+            "missing final group should be rejected"
         );
-        assert_eq!(decode(&[1, 0, 0, 0, 0, 0, 0, 9, 0xf8]), None, "fill bytes that are not zero");
+        assert_eq!(decode(&[1, 0, 0, 0, 0, 0, 0, 9, 0xf8]), None, "non-zero padding should be rejected");
         assert_eq!(
             decode(&[0, 0, 0, 0, 0, 0, 0, 0, 0x10]),
             None,
-            "a marker that no encoder writes"
+            "invalid marker should be rejected"
         );
-        assert_eq!(decode_exact(&[0, 0, 0, 0, 0, 0, 0, 0, 0xf7, 1]), None, "bytes behind the key");
+        assert_eq!(decode_exact(&[0, 0, 0, 0, 0, 0, 0, 0, 0xf7, 1]), None, "trailing bytes should be rejected");
     }
 
     #[test]

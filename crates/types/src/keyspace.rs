@@ -1,7 +1,7 @@
-//! The state of a keyspace. Clients check it, and stores do not.
+//! Keyspace states. Clients enforce them, but stores do not.
 
-/// The state of a keyspace. A keyspace passes through the states in this order, except that it can be enabled again while
-/// it is only disabled.
+/// The lifecycle state of a keyspace. A keyspace moves through the states in order, except that a
+/// disabled keyspace can be enabled again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum KeyspaceState {
@@ -25,17 +25,17 @@ impl KeyspaceState {
         KeyspaceState::Tombstone,
     ];
 
-    /// The state's number on the wire.
+    /// Returns the state's protobuf enum value.
     pub fn to_byte(self) -> u8 {
         self as u8
     }
 
-    /// The state with this number on the wire.
+    /// Returns the state with this protobuf enum value, if any.
     pub fn from_byte(byte: u8) -> Option<KeyspaceState> {
         KeyspaceState::ALL.get(usize::from(byte)).copied()
     }
 
-    /// PD's name for the state.
+    /// Returns PD's name for the state.
     pub fn name(self) -> &'static str {
         match self {
             KeyspaceState::Enabled => "ENABLED",
@@ -45,12 +45,12 @@ impl KeyspaceState {
         }
     }
 
-    /// The state with this name, in any letter case.
+    /// Parses a state name, ignoring case.
     pub fn parse(name: &str) -> Option<KeyspaceState> {
         KeyspaceState::ALL.into_iter().find(|state| state.name().eq_ignore_ascii_case(name))
     }
 
-    /// Whether a keyspace may change from this state to `next`.
+    /// Returns true if a keyspace may change from this state to `next`.
     pub fn may_become(self, next: KeyspaceState) -> bool {
         use KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
         let steps = [(Enabled, Disabled), (Disabled, Enabled), (Disabled, Archived)];

@@ -1,16 +1,18 @@
-//! Feature levels: what the programs of a cluster may write while some of them are older than others.
+//! Feature levels, which keep data formats compatible during rolling upgrades.
 //!
-//! Each program knows the levels up to [`FeatureLevel::NEWEST`], reads what any of them writes, and writes nothing to
-//! wire, log or disk that is above the level of its cluster. So programs can be exchanged one by one, and back, until an
-//! operator raises the cluster's level. That is for good: from then on older programs are refused.
+//! A binary supports all levels up to [`FeatureLevel::NEWEST`] and can read the formats of each. It
+//! never sends or persists a format above the cluster's current level. Nodes can therefore be
+//! upgraded or downgraded one at a time until an operator raises the level. Raising it is
+//! irreversible, and the cluster rejects older binaries afterwards.
 //!
-//! | level | what is new |
+//! | Level | Adds |
 //! |---|---|
-//! | 1 | everything that the first release has |
-//! | 2 | incarnations of stores ([`crate::Standing`]), timestamps that they have seen ([`crate::Seen`]), corrected clocks |
-//! | 3 | several schedulers, keyspaces |
+//! | 1 | all features of the first release |
+//! | 2 | store incarnations ([`crate::RegistrationState`]), persisted timestamp high-water marks ([`crate::Seen`]), clock correction |
+//! | 3 | multiple scheduler members, keyspaces |
 //!
-//! What is added later to a format belongs to the newest level as long as that is not released, and to the next one then.
+//! A format change belongs to the newest level if that level is unreleased. Otherwise it needs a
+//! new level.
 
 use std::{
     fmt,
@@ -20,18 +22,18 @@ use std::{
     },
 };
 
-/// A level. Levels are ordered: whoever knows one knows all below it.
+/// A feature level. A binary that supports a level also supports all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// That of the first release, and of whoever says nothing of levels.
+    /// The level of the first release. It is assumed for nodes that do not report a level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
-    /// The newest one that this program knows.
+    /// The highest level that this binary supports.
     pub const NEWEST: FeatureLevel = FeatureLevel(3);
 
-    /// The level with a number from the wire, where 0 is that of one who says none.
+    /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {
         FeatureLevel(number).max(FeatureLevel::FIRST)
     }
@@ -49,22 +51,23 @@ impl fmt::Display for FeatureLevel {
     }
 }
 
-/// The level of the cluster, as a store has heard it last. Clones share it; it never falls.
+/// The cluster's feature level, as last reported to this store. It never decreases, and clones
+/// share the same value.
 #[derive(Clone, Debug)]
 pub struct ClusterLevel(Arc<AtomicU32>);
 
 impl ClusterLevel {
-    /// Begins with what is known.
+    /// Creates a shared level with the given initial value.
     pub fn new(level: FeatureLevel) -> ClusterLevel {
         ClusterLevel(Arc::new(AtomicU32::new(level.0)))
     }
 
-    /// What may be written now.
+    /// Returns the current level, i.e. the highest one whose formats may be written.
     pub fn get(&self) -> FeatureLevel {
         FeatureLevel(self.0.load(Ordering::Relaxed))
     }
 
-    /// Takes note that the cluster has this level; says whether that is news.
+    /// Raises the level to at least `level`. Returns true if it increased.
     pub fn raise(&self, level: FeatureLevel) -> bool {
         self.0.fetch_max(level.0, Ordering::Relaxed) < level.0
     }

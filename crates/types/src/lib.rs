@@ -1,16 +1,19 @@
-//! The vocabulary of the system. Every other crate speaks in these nouns, and no crate defines them again.
+//! The basic types shared by all tinykv crates.
 //!
-//! - A **store** is one storage process with one data directory ([`StoreId`]).
-//! - A **region** is a contiguous key range, the unit of replication ([`Region`], [`RegionEpoch`]).
-//! - A **peer** is the replica of a region on a store ([`Peer`]).
-//! - A **timestamp** is 46 bits of milliseconds and 18 bits of a counter ([`TimeStamp`]).
-//! - A **column family** is one of three ordered maps that share atomic batches ([`Cf`]).
-//! - A **modify** is one effect on the data ([`Modify`]); a write is a list of them.
-//! - A **request context** says which region, epoch and peer a request was meant for ([`RequestContext`]).
-//! - A **region error** says why a request was not served there ([`RegionError`]).
+//! - A **store** is one storage server with its own data directory ([`StoreId`]).
+//! - A **region** is a contiguous key range and the unit of replication ([`Region`],
+//!   [`RegionEpoch`]).
+//! - A **peer** is a region's replica on one store ([`Peer`]).
+//! - A **timestamp** has 46 bits of milliseconds and an 18-bit logical counter ([`TimeStamp`]).
+//! - A **column family** is one of three ordered maps that can be written in one atomic batch
+//!   ([`Cf`]).
+//! - A **modify** is a single put or delete ([`Modify`]). A write is a list of them.
+//! - A **request context** names the region, epoch and peer that a request is addressed to
+//!   ([`RequestContext`]).
+//! - A **region error** explains why that peer did not serve the request ([`RegionError`]).
 //!
-//! No I/O, no threads, no clocks. Bytes that are stored or sent between stores are encoded by [`codec`];
-//! every bound of the system stands in [`limits`].
+//! This crate does no I/O and uses no threads or clocks. [`codec`] encodes the data that is
+//! persisted or sent between stores, and [`limits`] defines the system's limits.
 #![forbid(unsafe_code)]
 
 pub mod api;

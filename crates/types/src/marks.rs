@@ -1,16 +1,18 @@
-//! Marks: what product code tells a simulator, and what a simulator may ask of it.
+//! Instrumentation macros for deterministic simulation testing.
 //!
-//! - [`sometimes!`](crate::sometimes) names a rare event. The simulator counts it and fails if it never happened.
-//! - [`buggify!`](crate::buggify) is a place at which the product may make its own trouble: a short message, an early
-//!   timeout, a full queue. Whatever it does there must be legal.
-//! - [`mutant!`](crate::mutant) brings one known bug back. A suite that does not notice is too weak.
-//! - [`pause!`](crate::pause) is a place in `async` code at which a thread may stand still while others go on. A simulator
-//!   that polls futures one after the other would never see that otherwise.
+//! - [`sometimes!`](crate::sometimes) is a coverage probe for a rare event. The simulator counts it
+//!   and fails if it never fires.
+//! - [`buggify!`](crate::buggify) is a fault injection point, e.g. for a short message, an early
+//!   timeout or a full queue. The injected behaviour must be legal.
+//! - [`mutant!`](crate::mutant) reintroduces a known bug, to verify that the tests catch it.
+//! - [`pause!`](crate::pause) is a preemption point in `async` code. A simulator that polls futures
+//!   sequentially would otherwise never explore that interleaving.
 //!
-//! Invariant: without the features `sim` and `mutants` of this crate they are `()`, `false`, `false` and `()`, constants
-//! that cost nothing; no product is built with them.
+//! Without this crate's `sim` and `mutants` features, the macros expand to the constants `()`,
+//! `false`, `false` and `()` and have no runtime cost. Production binaries never enable these
+//! features.
 //!
-//! The registries belong to the thread, so that simulations which run side by side do not see each other.
+//! All state is thread-local, so that parallel simulations do not interfere with each other.
 
 #[cfg(feature = "sim")]
 mod sim {
@@ -21,7 +23,7 @@ mod sim {
         task::{Poll, Waker},
     };
 
-    /// Decides for the name of a point whether it makes trouble now.
+    /// A callback that decides whether to inject the named fault.
     pub type Buggify = Box<dyn FnMut(&'static str) -> bool>;
 
     thread_local! {
@@ -30,33 +32,35 @@ mod sim {
         static PAUSED: RefCell<Vec<Waker>> = const { RefCell::new(Vec::new()) };
     }
 
-    /// Counts one occurrence of `name`. Called by [`sometimes!`](crate::sometimes).
+    /// Records a hit of the coverage probe `name`. Called by [`sometimes!`](crate::sometimes).
     pub fn hit(name: &'static str) {
         COUNTS.with_borrow_mut(|counts| *counts.entry(name).or_default() += 1);
     }
 
-    /// How often `name` has happened on this thread since [`take_counts`].
+    /// Returns how often the probe `name` has fired on this thread since the last [`take_counts`].
     pub fn count(name: &str) -> u64 {
         COUNTS.with_borrow(|counts| counts.get(name).copied().unwrap_or(0))
     }
 
-    /// All names that have happened on this thread, with their counts; starts again from nothing.
+    /// Returns the hit counts of all probes on this thread and resets them.
     pub fn take_counts() -> BTreeMap<&'static str, u64> {
         COUNTS.with_borrow_mut(std::mem::take)
     }
 
-    /// Sets who decides about [`buggify!`](crate::buggify) on this thread; `None` means never. The generator must not
-    /// itself reach a `buggify!`.
+    /// Sets this thread's callback for [`buggify!`](crate::buggify). `None` disables fault
+    /// injection. The callback must not call `buggify!` itself.
     pub fn set_buggify(generator: Option<Buggify>) {
         BUGGIFY.with_borrow_mut(|slot| *slot = generator);
     }
 
-    /// Asks the generator. Called by [`buggify!`](crate::buggify).
+    /// Returns true if the fault `name` should be injected now. Called by
+    /// [`buggify!`](crate::buggify).
     pub fn buggify(name: &'static str) -> bool {
         BUGGIFY.with_borrow_mut(|slot| slot.as_mut().is_some_and(|generator| generator(name)))
     }
 
-    /// Lets a future stand still, if the generator of [`buggify`] says so. Called by [`pause!`](crate::pause).
+    /// Suspends the calling future if [`buggify`] returns true for `name`. Called by
+    /// [`pause!`](crate::pause).
     pub async fn pause(name: &'static str) {
         let mut goes_on = !buggify(name);
         poll_fn(|cx| match std::mem::replace(&mut goes_on, true) {
@@ -69,7 +73,8 @@ mod sim {
         .await;
     }
 
-    /// The futures of this thread that stand still since the last call. Who polls them wakes each some time.
+    /// Returns the wakers of the futures that paused on this thread since the last call. The caller
+    /// must eventually wake each of them.
     pub fn take_paused() -> Vec<Waker> {
         PAUSED.with_borrow_mut(std::mem::take)
     }
@@ -86,12 +91,12 @@ mod mutants {
         static MUTANT: Cell<Option<&'static str>> = const { Cell::new(None) };
     }
 
-    /// Switches one bug on, on this thread, and all others off.
+    /// Enables the named mutant on this thread and disables any other.
     pub fn set_mutant(name: Option<&'static str>) {
         MUTANT.set(name);
     }
 
-    /// The bug that is switched on.
+    /// Returns the enabled mutant, if any.
     pub fn mutant() -> Option<&'static str> {
         MUTANT.get()
     }
@@ -100,7 +105,7 @@ mod mutants {
 #[cfg(feature = "mutants")]
 pub use mutants::*;
 
-/// Says that something rare has happened. `()` without the feature `sim` of crate `types`.
+/// Records a hit of a coverage probe. Expands to `()` without the `sim` feature of `types`.
 #[cfg(feature = "sim")]
 #[macro_export]
 macro_rules! sometimes {
@@ -109,7 +114,7 @@ macro_rules! sometimes {
     };
 }
 
-/// Says that something rare has happened. `()` without the feature `sim` of crate `types`.
+/// Records a hit of a coverage probe. Expands to `()` without the `sim` feature of `types`.
 #[cfg(not(feature = "sim"))]
 #[macro_export]
 macro_rules! sometimes {
@@ -118,7 +123,8 @@ macro_rules! sometimes {
     };
 }
 
-/// Whether to make trouble here. `false` without the feature `sim` of crate `types`.
+/// Returns true if a fault should be injected here. Expands to `false` without the `sim` feature of
+/// `types`.
 #[cfg(feature = "sim")]
 #[macro_export]
 macro_rules! buggify {
@@ -127,7 +133,8 @@ macro_rules! buggify {
     };
 }
 
-/// Whether to make trouble here. `false` without the feature `sim` of crate `types`.
+/// Returns true if a fault should be injected here. Expands to `false` without the `sim` feature of
+/// `types`.
 #[cfg(not(feature = "sim"))]
 #[macro_export]
 macro_rules! buggify {
@@ -136,7 +143,8 @@ macro_rules! buggify {
     };
 }
 
-/// A place at which a thread that runs this `async` code may stand still. `()` without the feature `sim` of crate `types`.
+/// Lets the simulator suspend `async` code at this point. Expands to `()` without the `sim` feature
+/// of `types`.
 #[cfg(feature = "sim")]
 #[macro_export]
 macro_rules! pause {
@@ -145,7 +153,8 @@ macro_rules! pause {
     };
 }
 
-/// A place at which a thread that runs this `async` code may stand still. `()` without the feature `sim` of crate `types`.
+/// Lets the simulator suspend `async` code at this point. Expands to `()` without the `sim` feature
+/// of `types`.
 #[cfg(not(feature = "sim"))]
 #[macro_export]
 macro_rules! pause {
@@ -154,7 +163,8 @@ macro_rules! pause {
     };
 }
 
-/// Whether this bug is switched on. `false` without the feature `mutants` of crate `types`.
+/// Returns true if the named mutant is enabled. Expands to `false` without the `mutants` feature of
+/// `types`.
 #[cfg(feature = "mutants")]
 #[macro_export]
 macro_rules! mutant {
@@ -163,7 +173,8 @@ macro_rules! mutant {
     };
 }
 
-/// Whether this bug is switched on. `false` without the feature `mutants` of crate `types`.
+/// Returns true if the named mutant is enabled. Expands to `false` without the `mutants` feature of
+/// `types`.
 #[cfg(not(feature = "mutants"))]
 #[macro_export]
 macro_rules! mutant {
@@ -194,7 +205,7 @@ mod tests {
         assert_eq!(take_counts().into_iter().collect::<Vec<_>>(), [("seen", 2)]);
         assert_eq!(count("seen"), 0);
 
-        assert!(!buggify!("a"), "nobody decides");
+        assert!(!buggify!("a"), "buggify should be off without a callback");
         set_buggify(Some(Box::new(|name| name == "a")));
         assert!(buggify!("a") && !buggify!("b"));
         set_buggify(None);

@@ -1,39 +1,41 @@
-//! Effects on the data.
+//! The individual modifications that make up a write.
 
 use crate::{Bytes, Cf, KeyRange};
 
-/// One effect on the data. A write is a list of these, applied in order and atomically.
+/// A single modification. A write is a list of modifications that are applied atomically and in
+/// order.
 ///
 /// Keys and values are in stored form (docs/formats.md).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modify {
-    /// Sets `key` to `value`, whatever it was. An empty value is a value.
+    /// Sets `key` to `value`, replacing any existing value. An empty value is stored like any
+    /// other.
     Put {
-        /// Where.
+        /// The column family to write to.
         cf: Cf,
         /// The stored key.
         key: Bytes,
         /// The stored value.
         value: Bytes,
     },
-    /// Removes `key`; nothing happens if it is absent.
+    /// Deletes `key` if it exists.
     Delete {
-        /// Where.
+        /// The column family to delete from.
         cf: Cf,
         /// The stored key.
         key: Bytes,
     },
-    /// Removes every key of `range`.
+    /// Deletes all keys in `range`.
     DeleteRange {
-        /// Where.
+        /// The column family to delete from.
         cf: Cf,
-        /// Stored keys; an empty end is no bound.
+        /// The range of stored keys. An empty end is unbounded.
         range: KeyRange,
     },
 }
 
 impl Modify {
-    /// Bytes of keys and values, for limits and batching.
+    /// Returns the total size of the keys and values, which is used for limits and batching.
     pub fn size(&self) -> usize {
         match self {
             Modify::Put { key, value, .. } => key.len() + value.len(),

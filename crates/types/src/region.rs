@@ -4,22 +4,22 @@ use std::fmt;
 
 use crate::{KeyRange, PeerId, RegionId, StoreId};
 
-/// What a peer does in its region's Raft group.
+/// A peer's role in its region's Raft group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum PeerRole {
-    /// Votes and holds data.
+    /// A full member that votes and holds data.
     #[default]
     Voter,
-    /// Receives the log and votes on nothing.
+    /// A member that replicates the log but does not vote.
     Learner,
-    /// A learner on its way to voter, inside a joint change.
+    /// A learner that is being promoted to voter in a joint conf change.
     IncomingVoter,
-    /// A voter on its way to learner, inside a joint change.
+    /// A voter that is being demoted to learner in a joint conf change.
     DemotingVoter,
 }
 
 impl PeerRole {
-    /// The number on the wire and on disk.
+    /// Returns the role's encoding on the wire and on disk.
     pub fn to_byte(self) -> u8 {
         match self {
             PeerRole::Voter => 0,
@@ -29,7 +29,7 @@ impl PeerRole {
         }
     }
 
-    /// Reads the number on the wire and on disk.
+    /// Decodes a role, or returns `None` if it is unknown.
     pub fn from_byte(byte: u8) -> Option<PeerRole> {
         match byte {
             0 => Some(PeerRole::Voter),
@@ -41,30 +41,31 @@ impl PeerRole {
     }
 }
 
-/// The replica of a region on a store.
+/// A region's replica on one store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peer {
-    /// The peer's own id, never used again after it is gone.
+    /// The peer's id, which is never reused after the peer is removed.
     pub id: PeerId,
-    /// Where it lives.
+    /// The store that hosts the peer.
     pub store_id: StoreId,
-    /// Its part in the group.
+    /// The peer's role in the Raft group.
     pub role: PeerRole,
 }
 
-/// Grows with every change of a region's membership (`conf_ver`) or range (`version`).
+/// The version of a region's metadata. It increases with every change to the membership
+/// (`conf_ver`) or the key range (`version`).
 ///
-/// A request that was routed by an older epoch may concern another range or a peer that is gone.
+/// A request with an older epoch may refer to a different range or to a removed peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RegionEpoch {
-    /// Membership changes so far.
+    /// Increases with each conf change.
     pub conf_ver: u64,
-    /// Range changes so far.
+    /// Increases with each change to the key range.
     pub version: u64,
 }
 
 impl RegionEpoch {
-    /// The epoch of a region that was never changed.
+    /// The initial epoch of a region.
     pub const FIRST: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 }
 
@@ -74,21 +75,22 @@ impl fmt::Display for RegionEpoch {
     }
 }
 
-/// A contiguous key range and who holds it.
+/// A contiguous key range and the peers that replicate it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Region {
     /// The region's id.
     pub id: RegionId,
-    /// Stored keys: raw user keys in V1 raw mode, memcomparable otherwise. Both bounds empty: everything.
+    /// The range of stored keys: raw user keys in V1 raw mode, and memcomparable keys otherwise.
+    /// Empty bounds are unbounded.
     pub range: KeyRange,
-    /// Counts changes of membership and range.
+    /// The version of the region's membership and range.
     pub epoch: RegionEpoch,
-    /// The replicas.
+    /// The region's replicas.
     pub peers: Vec<Peer>,
 }
 
 impl Region {
-    /// The peer on `store_id`, if any.
+    /// Returns the region's peer on `store_id`, if any.
     pub fn peer_on(&self, store_id: StoreId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.store_id == store_id)
     }

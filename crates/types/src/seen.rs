@@ -1,27 +1,32 @@
-//! What a store has seen of ids and timestamps: whoever hands them out must not fall behind it.
+//! High-water marks of the ids and timestamps that a store has seen. The scheduler must never
+//! allocate at or below them, even after it loses data.
 
 use crate::{FeatureLevel, KeyMode, TimeStamp};
 
-/// What a store has seen that others have handed out or decided.
+/// The highest ids and timestamps that a store has seen, and the cluster-wide decisions that it
+/// knows of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// The largest id of a store, a region or a peer, living or destroyed, also in commands that are not applied yet.
+    /// The highest store, region or peer id. This includes destroyed peers and commands that are
+    /// not applied yet.
     pub id: u64,
-    /// A timestamp that it has certainly seen, the largest one that it remembers; zero: none.
+    /// The highest timestamp that the store is known to have seen, or zero if there is none.
     pub timestamp: TimeStamp,
-    /// It has seen no timestamp above this one. Larger than `timestamp` after a crash, which takes the last seconds.
+    /// An upper bound on all timestamps that the store has seen. It exceeds `timestamp` after a
+    /// crash, which loses track of the last few seconds.
     pub timestamp_bound: TimeStamp,
-    /// Versions that no read at or above it needs may be gone here; zero: nothing is.
+    /// The store's GC safe point, or zero if GC has not run. Versions that no read at or above it
+    /// needs may have been deleted.
     pub safe_point: TimeStamp,
-    /// What kind of data it holds, where a cluster holds one.
+    /// Whether the store holds raw or transactional data, if the cluster has pinned a key mode.
     pub key_mode: Option<KeyMode>,
 }
 
 impl Seen {
-    /// The level of a cluster from which on its stores write down which timestamps they have seen.
+    /// The feature level from which stores persist the timestamps that they have seen.
     pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(2);
 
-    /// What several stores have seen together.
+    /// Combines the high-water marks of two stores.
     #[must_use]
     pub fn and(self, other: Seen) -> Seen {
         Seen {

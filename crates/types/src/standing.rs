@@ -1,60 +1,67 @@
-//! Incarnations: how the scheduler tells a store's data from older copies of them.
+//! Store incarnations, which let the scheduler detect a store that starts from a stale copy of its
+//! data.
 //!
-//! A store draws a new incarnation at each start and now and then while it runs, makes it durable, and then tells the
-//! scheduler, which remembers the newest one of each store. Whoever comes with data that know nothing of that one has a
-//! copy that was made before, or data that went back in time: what it had promised to other replicas since is lost, and
-//! it must not speak for them.
+//! A store generates a new incarnation on each start and periodically while it runs. It persists
+//! the incarnation and then reports it to the scheduler, which records the latest one for each
+//! store. If a store's data does not contain that incarnation, the data is an old copy or was
+//! rolled back. The store may then have forgotten votes and acknowledged writes, so it must not
+//! rejoin its Raft groups.
 //!
-//! Two things keep an honest store from being refused. An answer may get lost, so a store remembers all incarnations that
-//! it has proposed since the last one that was confirmed. And the scheduler's own data may be old: then the store's last
-//! confirmed incarnation is ahead of what the scheduler knows. (Proposals prove nothing: a copy that is started again and
-//! again makes many of them.)
+//! Two rules keep a valid store from being rejected:
+//!
+//! - The scheduler's response can be lost, so the store remembers every incarnation that it has
+//!   proposed since the last confirmed one.
+//! - The scheduler's own data can be stale, so a store whose last confirmed incarnation is ahead of
+//!   the scheduler's is accepted. Unconfirmed proposals do not count here, because a stale copy
+//!   that restarts repeatedly produces many of them.
 
 use crate::{
     FeatureLevel,
     codec::{DecodeError, Reader, Writer},
 };
 
-/// A moment in the life of a store's data.
+/// Identifies a point in the history of a store's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Larger than that of each one before, in the same line of data.
+    /// Increases with each incarnation of the same data directory.
     pub counter: u64,
-    /// Drawn at random: no copy has the same.
+    /// A random number that distinguishes copies with the same counter.
     pub number: u64,
 }
 
-/// Proposals that a store remembers. The oldest are forgotten first: one would be missed only if its answer was lost, and
-/// those of so many starts after it as well.
+/// The maximum number of unconfirmed proposals that a store remembers. The oldest is dropped first.
+/// That only matters if its response was lost and this many later proposals also went unconfirmed.
 const PROPOSED_MAX: usize = 64;
 
-/// What a store remembers of its standing with the scheduler, durably.
+/// The persisted state of a store's registration with the scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// The highest level of the cluster that the store has heard of: a scheduler with older data learns it again.
+    /// The highest cluster feature level that the store has seen. A scheduler with stale data
+    /// recovers the level from it.
     pub level: FeatureLevel,
-    /// The last incarnation that the scheduler has confirmed.
+    /// The last incarnation that the scheduler confirmed.
     pub confirmed: Option<Incarnation>,
-    /// What was proposed since, in order.
+    /// The incarnations proposed since the last confirmation, oldest first.
     pub proposed: Vec<Incarnation>,
 }
 
-/// What data are, by their standing.
+/// The result of comparing a store's incarnations with the scheduler's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The store's newest ones.
+    /// The store's data is current.
     Newest,
-    /// Newer than what the scheduler knows: it is the scheduler that went back in time.
+    /// The store's data is newer than the scheduler's record, so the scheduler's data is stale.
     Ahead,
-    /// A copy, or data that went back in time.
+    /// The store's data is an old copy or was rolled back.
     Outdated,
 }
 
 impl Standing {
-    /// The level from which on stores have one.
+    /// The feature level from which stores persist this state.
     pub const SINCE: FeatureLevel = FeatureLevel(2);
 
-    /// Begins a new incarnation with a random number. It counts once it is durable and the scheduler has confirmed it.
+    /// Proposes a new incarnation with the given random `number`. It takes effect once it is
+    /// durable and the scheduler has confirmed it.
     pub fn propose(&mut self, number: u64) {
         let last = self.newest().map_or(0, |newest| newest.counter);
         if self.proposed.len() == PROPOSED_MAX {
@@ -63,18 +70,19 @@ impl Standing {
         self.proposed.push(Incarnation { counter: last + 1, number });
     }
 
-    /// The scheduler has confirmed the newest one.
+    /// Records that the scheduler confirmed the latest proposal.
     pub fn confirm(&mut self) {
         self.confirmed = self.newest();
         self.proposed.clear();
     }
 
-    /// The one that was begun last.
+    /// Returns the latest incarnation, whether or not it is confirmed.
     pub fn newest(&self) -> Option<Incarnation> {
         self.proposed.last().copied().or(self.confirmed)
     }
 
-    /// What these data are, if `known` is the newest incarnation that the scheduler knows of the store.
+    /// Checks whether the store's data is current. `known` is the latest incarnation that the
+    /// scheduler has recorded for the store.
     pub fn verdict(&self, known: Incarnation) -> Verdict {
         if self.confirmed.iter().chain(&self.proposed).any(|own| *own == known) {
             Verdict::Newest
@@ -85,21 +93,21 @@ impl Standing {
         }
     }
 
-    /// Appends it to `out`, as it lies in the store's meta data.
+    /// Appends the encoding used in the store's metadata to `out`.
     pub fn encode_into(&self, out: &mut Writer) {
         let confirmed = self.confirmed.unwrap_or_default();
         out.u32(self.level.0).u64(confirmed.counter).u64(confirmed.number);
-        let count = u32::try_from(self.proposed.len()).expect("there are at most PROPOSED_MAX");
+        let count = u32::try_from(self.proposed.len()).expect("proposal count should be at most PROPOSED_MAX");
         out.u32(count);
         for proposed in &self.proposed {
             out.u64(proposed.counter).u64(proposed.number);
         }
     }
 
-    /// Reads what [`encode_into`](Standing::encode_into) wrote.
+    /// Decodes the output of [`encode_into`](Self::encode_into).
     ///
     /// # Errors
-    /// The bytes are too short.
+    /// Returns `Truncated` if the input is too short.
     pub fn decode(bytes: &mut Reader<'_>) -> Result<Standing, DecodeError> {
         let level = FeatureLevel(bytes.u32()?);
         let confirmed = Incarnation { counter: bytes.u64()?, number: bytes.u64()? };
@@ -115,7 +123,7 @@ impl Standing {
 mod tests {
     use super::*;
 
-    /// A store that has started so many times, each of which was confirmed.
+    /// Returns the state of a store after `times` confirmed starts.
     fn started(times: u64) -> Standing {
         let mut standing = Standing::default();
         for number in 1..=times {

@@ -1,34 +1,35 @@
-//! Timestamps of the cluster's one clock, the timestamp oracle (TSO).
+//! Timestamps allocated by the cluster's timestamp oracle (TSO).
 
 use std::{fmt, time::Duration};
 
-/// 46 bits of Unix milliseconds (`physical`) and 18 bits of a counter (`logical`), as TiKV and PD have them.
+/// A TSO timestamp in the format of TiKV and PD: 46 bits of Unix milliseconds (physical) followed
+/// by an 18-bit counter (logical).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimeStamp(pub u64);
 
-/// How many bits of a [`TimeStamp`] count within one millisecond.
+/// The number of bits in the logical part of a [`TimeStamp`].
 pub const LOGICAL_BITS: u32 = 18;
-/// One more than the largest logical part.
+/// The exclusive upper bound of the logical part.
 pub const LOGICAL_END: u64 = 1 << LOGICAL_BITS;
 
 impl TimeStamp {
-    /// No timestamp.
+    /// The zero timestamp, which means "unset".
     pub const ZERO: TimeStamp = TimeStamp(0);
-    /// Later than every timestamp: "the newest version".
+    /// The largest timestamp. A read at it returns the latest version.
     pub const MAX: TimeStamp = TimeStamp(u64::MAX);
 
-    /// Composes a timestamp. `logical` must be below [`LOGICAL_END`].
+    /// Builds a timestamp from its parts. `logical` must be less than [`LOGICAL_END`].
     pub fn compose(physical_ms: u64, logical: u64) -> TimeStamp {
-        debug_assert!(logical < LOGICAL_END, "logical part overflows into the physical one");
+        debug_assert!(logical < LOGICAL_END, "logical part overflows into the physical part");
         TimeStamp((physical_ms << LOGICAL_BITS) + logical)
     }
 
-    /// Unix milliseconds.
+    /// Returns the physical part, in Unix milliseconds.
     pub fn physical_ms(self) -> u64 {
         self.0 >> LOGICAL_BITS
     }
 
-    /// The counter within the millisecond.
+    /// Returns the logical part, a counter within the millisecond.
     pub fn logical(self) -> u64 {
         self.0 & (LOGICAL_END - 1)
     }
@@ -40,11 +41,13 @@ impl fmt::Display for TimeStamp {
     }
 }
 
-/// A moment as RFC 3339 has it, to the second: `2026-01-31T08:15:00Z`.
+/// Formats a time since the Unix epoch as RFC 3339 with second precision, e.g.
+/// `2026-01-31T08:15:00Z`.
 pub fn utc(since_1970: Duration) -> String {
     let seconds = since_1970.as_secs();
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    // Days are counted from 0000-03-01 on, so that the leap day is the last one of a year of 400-year periods.
+    // Count days from 0000-03-01, so that the leap day is the last day of a year. The calendar
+    // repeats every 400 years (146,097 days).
     let days = seconds / 86_400 + 719_468;
     let (period, day_of_period) = (days / 146_097, days % 146_097);
     let year_of_period = (day_of_period - day_of_period / 1460 + day_of_period / 36_524

@@ -1,4 +1,4 @@
-//! Addresses: `HOST:PORT`, as such or in a URL, one or several in a text.
+//! Parses network addresses given as `HOST:PORT` or as URLs, individually or in lists.
 
 use std::{
     fmt,
@@ -6,38 +6,39 @@ use std::{
     str::FromStr,
 };
 
-/// A host (name, IPv4 or IPv6 address) and a port. Not resolved.
+/// An unresolved host (a name, or an IPv4 or IPv6 address) and a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// Without the brackets of IPv6.
+    /// The host, without the brackets of an IPv6 address.
     pub host: String,
-    /// 0: a free one, chosen when listening.
+    /// The port. For a listener, 0 picks a free port.
     pub port: u16,
 }
 
-/// Why a text is no address; a clause that follows the name of what it was given for.
+/// An address parsing error. The message is a clause that follows the name of the setting or flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// There is no host and port in it.
-    #[error("takes HOST:PORT, not \"{0}\"")]
+    /// The input is not a valid `HOST:PORT`.
+    #[error("must be HOST:PORT, got \"{0}\"")]
     Malformed(String),
-    /// It wants a connection that is encrypted, where there are no certificates.
-    #[error("is {0}, which asks for TLS, and there are no certificates")]
+    /// The input is an `https` URL, but no certificates are configured.
+    #[error("is {0}, which requires TLS, but no certificates are configured")]
     Tls(String),
 }
 
 impl Address {
-    /// Whether the host means "every interface" to a listener, and thereby nothing to a client.
+    /// Returns true for `0.0.0.0` and `::`, which a server can listen on but a client cannot dial.
     pub fn is_wildcard(&self) -> bool {
         self.ip().is_some_and(|ip| ip.is_unspecified())
     }
 
-    /// Whether only this machine can dial it. A name other than `localhost` counts as reachable.
+    /// Returns true for loopback IP addresses and `localhost`. Other host names are not resolved
+    /// and count as non-loopback.
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
 
-    /// The same host with another port.
+    /// Returns a copy with a different port.
     pub fn with_port(&self, port: u16) -> Address {
         Address { host: self.host.clone(), port }
     }
@@ -47,23 +48,24 @@ impl Address {
     }
 }
 
-/// The addresses of a text, not looked at yet: commas, semicolons and blanks are between them.
+/// Splits a list of addresses at commas, semicolons and whitespace, without validating them.
 pub fn several(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c == ';' || c.is_whitespace()).filter(|one| !one.is_empty())
 }
 
-/// The `HOST:PORT` within a text that may be a URL.
+/// Extracts `HOST:PORT` from an address or an `http` URL.
 ///
 /// # Errors
-/// There is none, or it wants TLS.
+/// Returns `Malformed` if there is no valid host and port, and `Tls` for an `https` URL.
 pub fn host_port(text: &str) -> Result<&str, AddressError> {
     parts(text).map(|(host_port, ..)| host_port)
 }
 
-/// The same where connections are encrypted, whatever the URL says: a cluster moves to TLS, and lists of addresses follow.
+/// Like [`host_port`], but also accepts `https` URLs, for use when TLS is configured. The scheme is
+/// ignored, so that address lists can be updated after a cluster has migrated to TLS.
 ///
 /// # Errors
-/// There is none.
+/// Returns `Malformed` if there is no valid host and port.
 pub fn host_port_with_tls(text: &str) -> Result<&str, AddressError> {
     match text.trim().split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => {
@@ -92,7 +94,7 @@ fn parts(text: &str) -> Result<(&str, &str, u16), AddressError> {
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(inner) if inner.parse::<Ipv6Addr>().is_ok() => inner,
         Some(_) => return Err(wrong()),
-        // A bare IPv6 address with a port cannot be told from one without.
+        // Reject IPv6 addresses without brackets, because the port would be ambiguous.
         None if host.is_empty() || host.contains([':', '/', ' ', '@', ',']) => return Err(wrong()),
         None => host,
     };

@@ -1,17 +1,17 @@
-//! Bytes that are no text: keys with escapes, hexadecimal digits, and what stands in URLs.
+//! Parses binary data from text: escaped keys, hexadecimal strings and URL encoding.
 
-/// Reads a key as people type it: text with escapes (see [`unescape`]), or the whole key as `0x…`.
+/// Parses a key given as text with escapes (see [`unescape`]) or as hexadecimal with a `0x` prefix.
 ///
 /// # Errors
-/// Says which part is no key and how to write it.
+/// Returns a message that identifies the invalid part and shows the correct syntax.
 pub fn key(text: &str) -> Result<Vec<u8>, String> {
     let Some(digits) = text.strip_prefix("0x") else { return unescape(text) };
     from_hex(digits).filter(|key| !key.is_empty()).ok_or_else(|| {
-        format!("\"{text}\" is not hexadecimal; for a key of that text write \\x30{}", &text[1..])
+        format!("\"{text}\" is not hexadecimal; to use it as a literal key, write \\x30{}", &text[1..])
     })
 }
 
-/// The bytes of pairs of hexadecimal digits; `None` if it is something else.
+/// Decodes pairs of hexadecimal digits, or returns `None` if the input is invalid.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digit =
         |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
@@ -19,11 +19,11 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     pairs.map(|pair| Some(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?)).collect()
 }
 
-/// Replaces the escapes of `text` by the bytes that they mean: `\xNN`, three octal digits as in logs and protobuf's text
-/// (`\000`), `\0` alone, and C's letters.
+/// Decodes the escape sequences in `text`: `\xNN`, three octal digits as in logs and protobuf's
+/// text format (`\000`), a lone `\0`, and C escapes such as `\n`.
 ///
 /// # Errors
-/// Names an escape that means nothing, or could mean two things.
+/// Returns a message that quotes the unknown or ambiguous escape sequence.
 pub fn unescape(text: &str) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -37,10 +37,11 @@ pub fn unescape(text: &str) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// The byte that an escape means, given what follows its backslash, and how much of that belongs to it.
+/// Decodes one escape sequence from the text after its backslash. Returns the byte and the length
+/// consumed.
 fn escaped(text: &str) -> Result<(u8, usize), String> {
     let Some(first) = text.chars().next() else {
-        return Err("a backslash at the end: write \\\\ for a backslash".to_owned());
+        return Err("trailing backslash: write \\\\ for a literal backslash".to_owned());
     };
     let byte = match first {
         '\\' | '"' | '\'' => first as u8,
@@ -55,7 +56,7 @@ fn escaped(text: &str) -> Result<(u8, usize), String> {
             let digits: String = text.chars().skip(1).take(2).collect();
             return match from_hex(&digits).as_deref() {
                 Some([byte]) => Ok((*byte, 3)),
-                _ => Err(format!("\"\\x{digits}\": two hexadecimal digits follow \\x")),
+                _ => Err(format!("invalid escape \"\\x{digits}\": \\x must be followed by two hexadecimal digits")),
             };
         }
         '0'..='9' => {
@@ -64,17 +65,17 @@ fn escaped(text: &str) -> Result<(u8, usize), String> {
                 ("0", _) => Ok((0, 1)),
                 (_, Ok(byte)) if digits.len() == 3 => Ok((byte, 3)),
                 _ => Err(format!(
-                    "\"\\{digits}\": a byte has three octal digits, \\000 to \\377; or write \\x and two hexadecimal ones"
+                    "invalid escape \"\\{digits}\": use three octal digits (\\000 to \\377), or \\x and two hexadecimal digits"
                 )),
             };
         }
-        other => return Err(format!("unknown escape \"\\{other}\": write \\\\ for a backslash")),
+        other => return Err(format!("unknown escape \"\\{other}\": write \\\\ for a literal backslash")),
     };
     Ok((byte, 1))
 }
 
-/// The bytes of a part of a URL's path or of a value in its query: `%NN` is a byte, and `+` a blank, as forms have it.
-/// What is no such pair stands for itself.
+/// Percent-decodes a URL path segment or query value. `+` decodes to a space, as in HTML forms.
+/// Invalid `%` sequences are kept literally.
 pub fn from_url(text: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -94,7 +95,7 @@ pub fn from_url(text: &str) -> Vec<u8> {
     out
 }
 
-/// The named values of a URL's query, decoded.
+/// Returns the decoded name-value pairs of a URL query string.
 pub fn from_query(query: &str) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs.map(|pair| {

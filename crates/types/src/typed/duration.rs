@@ -1,16 +1,16 @@
-//! Durations: `90` (seconds), `500ms`, `1.5h`, `1h30m`, `1d`.
+//! Parses durations such as `90` (seconds), `500ms`, `1.5h`, `1h30m` and `1d`.
 
 use std::time::Duration;
 
-/// Reads a duration: numbers with units, or one number alone, which is seconds.
+/// Parses a duration given as numbers with units, or as a bare number of seconds.
 ///
 /// # Errors
-/// Says what a duration looks like.
+/// Returns a message that shows the expected syntax.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let trimmed = text.trim();
     if trimmed.contains('M') {
-        // The library takes it for a month.
-        return Err(format!("\"{text}\" may mean minutes or months: write 30m or 30months"));
+        // humantime parses `M` as months, but the user may have meant minutes.
+        return Err(format!("\"{text}\" could mean minutes or months: write 30m or 30months"));
     }
     let is_number = trimmed.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     let parsed = match is_number {

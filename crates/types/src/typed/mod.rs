@@ -1,7 +1,7 @@
-//! What people type: durations, sizes, addresses and bytes. Each has one parser, for flags, files, the environment and HTTP
-//! alike, so that what works in one place works in all of them.
+//! Parsers for user input: durations, sizes, addresses and byte strings. Flags, files, environment
+//! variables and the HTTP API share these parsers, so they all accept the same syntax.
 //!
-//! Errors are sentences for whoever typed it.
+//! The error messages are written for end users.
 
 pub mod address;
 pub mod bytes;

@@ -1,15 +1,15 @@
-//! Sizes in bytes as people write them: `256MiB`, `1GiB`, and TiKV's `96MB`, which means MiB too.
+//! Parses and formats byte sizes such as `256MiB`, `1GiB` and `96MB`.
 //!
-//! Every unit is a power of 1024, whatever its spelling: TiKV reads `MB` so, and a file that is valid there must mean
-//! the same here.
+//! All units are powers of 1024, so `MB` means MiB. TiKV parses sizes the same way, and its
+//! configuration files must keep their meaning.
 
 use std::{fmt, str::FromStr};
 
-/// A number of bytes.
+/// A size in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(pub u64);
 
-/// Units from the largest to the smallest, with the spellings that are read; the first one is written.
+/// The bit shift and the accepted lowercase spellings of each unit, from largest to smallest.
 const UNITS: [(u32, &[&str]); 6] = [
     (50, &["pib", "pb", "p", "pi"]),
     (40, &["tib", "tb", "t", "ti"]),
@@ -20,34 +20,36 @@ const UNITS: [(u32, &[&str]); 6] = [
 ];
 
 impl ByteSize {
-    /// `n` KiB.
+    /// Returns a size of `n` KiB.
     pub const fn kib(n: u64) -> ByteSize {
         ByteSize(n << 10)
     }
 
-    /// `n` MiB.
+    /// Returns a size of `n` MiB.
     pub const fn mib(n: u64) -> ByteSize {
         ByteSize(n << 20)
     }
 
-    /// `n` GiB.
+    /// Returns a size of `n` GiB.
     pub const fn gib(n: u64) -> ByteSize {
         ByteSize(n << 30)
     }
 
-    /// The number of bytes.
+    /// Returns the number of bytes.
     pub const fn bytes(self) -> u64 {
         self.0
     }
 
-    /// `numerator / denominator` of this size, rounded down.
+    /// Returns `numerator / denominator` of this size, rounded down.
     pub const fn share(self, numerator: u64, denominator: u64) -> ByteSize {
-        // The order loses less than one byte per unit of the numerator and cannot overflow.
+        // Scale the quotient and the remainder separately. This is exact and avoids overflowing on
+        // `self.0 * numerator`.
         ByteSize(self.0 / denominator * numerator + self.0 % denominator * numerator / denominator)
     }
 }
 
-/// Exact, and readable again: the largest unit that divides the size.
+/// Uses the largest unit that divides the size exactly, so that the output parses back to the same
+/// value.
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const WRITTEN: [(u32, &str); 5] =
@@ -75,12 +77,12 @@ impl FromStr for ByteSize {
         let (shift, _) =
             UNITS.iter().find(|(_, names)| names.contains(&unit.as_str())).ok_or_else(wrong)?;
 
-        let too_large = || format!("\"{text}\" does not fit into 64 bits");
+        let too_large = || format!("\"{text}\" is too large for a 64-bit size");
         let Some((whole, fraction)) = number.split_once('.') else {
             let n: u64 = number.parse().map_err(|_| wrong())?;
             return n.checked_mul(1 << shift).map(ByteSize).ok_or_else(too_large);
         };
-        // "1.5GiB": at most six decimals, computed in whole numbers.
+        // Parse fractions such as "1.5GiB" with integer arithmetic, allowing up to six decimals.
         if whole.is_empty() || fraction.is_empty() || fraction.len() > 6 {
             return Err(wrong());
         }
