@@ -1,4 +1,5 @@
-//! Addresses of the configuration: in one form however they were typed, those of further stores, and what others dial.
+//! Normalizes the addresses in the configuration, and derives advertised addresses and those of
+//! additional servers in the same process.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -7,15 +8,16 @@ use types::typed::{Address, address};
 use super::Config;
 
 impl Config {
-    /// Leaves `HOST:PORT` of every address, also of those that were typed as URLs or several in one text. What is no address,
-    /// or wants TLS where there are no certificates, stays as it is, for `validate.rs` to find.
+    /// Normalizes every address to `HOST:PORT`, stripping URL schemes and splitting strings that
+    /// hold several addresses. Malformed addresses, and `https` URLs without configured
+    /// certificates, are left unchanged for `validate.rs` to report.
     pub(super) fn tidy_addresses(&mut self) {
         let host_port = if self.security.ca_path.as_os_str().is_empty() {
             address::host_port
         } else {
             address::host_port_with_tls
         };
-        // An IPv6 address has many spellings, and addresses are compared as strings.
+        // Canonicalize IPv6 addresses, because addresses are compared as strings.
         let tidy = |text: &str| {
             let text = host_port(text).unwrap_or(text);
             text.parse::<SocketAddr>().map_or_else(|_| text.to_owned(), |addr| addr.to_string())
@@ -36,21 +38,23 @@ impl Config {
         }
     }
 
-    /// The address that scheduler number `nth` of this process (from 0) advertises when it listens at `bound`.
+    /// Returns the address that the `nth` (0-based) scheduler member in this process advertises
+    /// when it is bound to `bound`.
     pub fn scheduler_address(&self, nth: usize, bound: SocketAddr) -> String {
         let scheduler = &self.scheduler;
         if !scheduler.advertise_addr.is_empty() {
             return advertised(&self::nth(&scheduler.advertise_addr, nth), bound);
         }
         let named = advertised(&as_configured(&scheduler.addr, bound), bound);
-        // A scheduler may listen on a host name while the initial cluster lists its IP address.
+        // A scheduler may listen on a host name while `initial-cluster` lists its IP address.
         let is_listed = |address: &String| scheduler.initial_cluster.contains(address);
         Some(bound.to_string()).filter(|ip| is_listed(ip) && !is_listed(&named)).unwrap_or(named)
     }
 }
 
-/// The address `bound` of a socket that was opened for the setting `listen`, with the setting's host name if it has one.
-/// Certificates are issued for the name, and the name may resolve to another IP address later.
+/// Returns the bound address of a socket, but with the host name from the `listen` setting if it
+/// has one. Certificates are issued for the name, and the name may later resolve to a different IP
+/// address.
 pub fn as_configured(listen: &str, bound: SocketAddr) -> String {
     match listen.parse::<Address>() {
         Ok(listen) if listen.host.parse::<IpAddr>().is_err() && !bound.ip().is_unspecified() => {
@@ -60,8 +64,8 @@ pub fn as_configured(listen: &str, bound: SocketAddr) -> String {
     }
 }
 
-/// The address of store or scheduler `nth` (from 0) where `addr` is that of the first: as many ports further. Port 0
-/// and what is no address stay as they are.
+/// Returns the address of the `nth` (0-based) store or scheduler member by adding `nth` to the port
+/// of `addr`. Malformed addresses and those with port 0 are returned unchanged.
 pub(crate) fn nth(addr: &str, nth: usize) -> String {
     let Ok(first) = addr.parse::<Address>() else { return addr.to_owned() };
     match u16::try_from(nth).ok().and_then(|nth| first.port.checked_add(nth)) {
@@ -70,8 +74,9 @@ pub(crate) fn nth(addr: &str, nth: usize) -> String {
     }
 }
 
-/// What others dial, given the setting (`advertise-addr`) and the address that was bound: the setting if there is
-/// one, with the bound port in place of port 0. A wildcard becomes the loopback address: nobody else could dial it.
+/// Returns the address to advertise: `configured` (an `advertise-addr` setting) if it is set, and
+/// `bound` otherwise. Port 0 is replaced with the bound port. A wildcard host cannot be dialled, so
+/// it is replaced with the loopback address.
 pub fn advertised(configured: &str, bound: SocketAddr) -> String {
     let address = configured.parse().unwrap_or_else(|_| Address::from(bound));
     let port = if address.port == 0 { bound.port() } else { address.port };

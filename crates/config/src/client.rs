@@ -1,21 +1,21 @@
-//! The settings that count for a program that only asks servers. They may stand in a server's file.
+//! The subset of the settings that clients need. It can be read from a server's configuration file.
 
 use super::{LoadError, SecuritySettings, Sources, load::merge};
 
-/// Where the cluster is, and how it is spoken with.
+/// The settings needed to connect to a cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientSettings {
-    /// Addresses of schedulers, as they were written.
+    /// The scheduler addresses, not normalized.
     pub endpoints: Vec<String>,
-    /// Certificates.
+    /// The TLS settings.
     pub security: SecuritySettings,
 }
 
 impl ClientSettings {
-    /// Reads these settings alone: a mistake in another one does not stop a client.
+    /// Loads only the client settings, so that an invalid server setting does not affect a client.
     ///
     /// # Errors
-    /// A file that can't be parsed, or a value that can't be.
+    /// Returns an error if the file or one of the client settings cannot be parsed.
     pub fn load(sources: Sources) -> Result<ClientSettings, LoadError> {
         let is_wanted = |name: &str| {
             name.starts_with("security.") || matches!(name, "scheduler.endpoints" | "pd.endpoints")

@@ -1,10 +1,11 @@
-//! Why a process did not start, or stopped by itself.
+//! Startup errors and the causes of unrequested shutdowns.
 
 use std::io;
 
 use types::Code;
 
-/// Why a process did not start. Says what failed with its values; the catalogue has cause and remedy.
+/// A startup failure. The message says what failed. The error catalogue has the cause and a default
+/// remedy for its code.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct StartError {
@@ -14,28 +15,28 @@ pub struct StartError {
 }
 
 impl StartError {
-    /// A failure of the kind `code`, described by `message`.
+    /// Creates an error with the given code and message.
     pub fn new(code: Code, message: impl Into<String>) -> StartError {
         StartError { code, message: message.into(), remedy: None }
     }
 
-    /// The same with a remedy of its own instead of the catalogue's.
+    /// Overrides the catalogue's default remedy.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> StartError {
         self.remedy = Some(remedy.into());
         self
     }
 
-    /// The row of the catalogue.
+    /// Returns the error code.
     pub fn code(&self) -> Code {
         self.code
     }
 
-    /// What to do about it.
+    /// Returns the suggested remedy.
     pub fn remedy(&self) -> &str {
         self.remedy.as_deref().unwrap_or(self.code.entry().remedy)
     }
 
-    /// A socket that could not be opened.
+    /// Creates the error for a failure to bind to `addr`.
     pub fn bind(addr: &str, error: &io::Error) -> StartError {
         let code = match error.kind() {
             io::ErrorKind::AddrInUse => Code::AddressInUse,
@@ -69,11 +70,11 @@ impl From<storage::Error> for StartError {
     }
 }
 
-/// Why a running process stopped by itself.
+/// The reason why a running process shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StopCause {
-    /// The row of the catalogue.
+    /// The error code.
     pub code: Code,
-    /// What failed.
+    /// The error message.
     pub message: String,
 }

@@ -1,6 +1,7 @@
-//! Reads a configuration file into (full name, value, place) entries.
+//! Parses a TOML configuration file into a flat list of entries with their source locations.
 //!
-//! Knows TOML and nothing of what the names mean, save which settings take a table as their value.
+//! This module does not interpret setting names, except to check which settings take a table as
+//! their value.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +13,19 @@ use types::Code;
 
 use super::{File, Input, Location, Origin, Problem, load::find};
 
-/// One `name = value` of a file.
+/// A `name = value` pair from a configuration file.
 pub(crate) struct Entry {
-    /// Section and key, joined by dots.
+    /// The dotted name, including the section.
     pub(crate) name: String,
-    /// The value.
     pub(crate) input: Input,
-    /// Where the key stands.
+    /// The location of the key in the file.
     pub(crate) location: Location,
 }
 
-/// All entries, in the order of the file.
+/// Returns all entries in file order.
 ///
 /// # Errors
-/// The text is not TOML; all of its syntax errors.
+/// Returns every syntax error if the file is not valid TOML.
 pub(crate) fn entries(file: &File) -> Result<Vec<Entry>, Vec<Problem>> {
     let (table, errors) = DeTable::parse_recoverable(&file.text);
     if !errors.is_empty() {
@@ -43,7 +43,7 @@ fn syntax_problem(file: &File, error: &toml::de::Error) -> Problem {
         code: Code::InvalidSetting,
         origin: Some(Origin::File(Location::of(&file.name, &file.text, offset))),
         message: error.message().replace('\n', ", "),
-        remedy: Some("`tinykv config sample` prints a file that is valid".to_owned()),
+        remedy: Some("run `tinykv config sample` to see a valid configuration file".to_owned()),
     }
 }
 
@@ -71,23 +71,23 @@ fn input(value: &Spanned<DeValue<'_>>) -> Input {
         DeValue::String(text) => Input::Text(text.clone().into_owned()),
         DeValue::Integer(n) => match i64::from_str_radix(n.as_str(), n.radix()) {
             Ok(n) => Input::Integer(n),
-            Err(_) => Input::Other("a number beyond 64 bits"),
+            Err(_) => Input::Other("an integer that exceeds 64 bits"),
         },
         DeValue::Boolean(value) => Input::Boolean(*value),
         DeValue::Array(items) => match items.iter().map(text).collect() {
             Some(items) => Input::List(items),
-            None => Input::Other("a list of other things"),
+            None => Input::Other("a list with non-string items"),
         },
         DeValue::Table(table) => {
             let pairs: Option<BTreeMap<String, String>> = table
                 .iter()
                 .map(|(key, value)| Some((key.get_ref().clone().into_owned(), text(value)?)))
                 .collect();
-            pairs.map_or(Input::Other("a table of other things"), Input::Table)
+            pairs.map_or(Input::Other("a table with non-string values"), Input::Table)
         }
         DeValue::Float(x) => match x.as_str().replace('_', "").parse() {
             Ok(x) => Input::Float(x),
-            Err(_) => Input::Other("a number that is none"),
+            Err(_) => Input::Other("an invalid number"),
         },
         DeValue::Datetime(_) => Input::Other("a date"),
     }

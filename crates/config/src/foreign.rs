@@ -1,7 +1,9 @@
-//! TiKV's and PD's settings: those that mean one of ours, those without an effect here, and those that are refused.
+//! Compatibility with TiKV and PD configuration files. Each of their settings is mapped to one of
+//! ours, ignored with a warning, or rejected.
 //!
-//! People bring the files they have. A name that those systems know never stops a start, with one exception: what
-//! would silently be less safe than it says (who may come in, members that would not find each other) is refused.
+//! Users bring their existing files, so a setting that TiKV or PD knows normally does not prevent
+//! startup. The exception is a setting that would be unsafe to ignore, such as an access
+//! restriction or a member list.
 
 use std::time::Duration;
 
@@ -12,45 +14,42 @@ use types::{
 
 use super::{Input, Origin, Problem, SETTINGS, Setting, load::find};
 
-/// TiKV's name of the store's labels; a table like ours.
+/// TiKV's name for `node.labels`. Its value is a table too.
 pub(crate) const LABELS: &str = "server.labels";
 
-/// The names of certificates that TiKV and PD let in. PD's own template has some beside empty paths of certificates.
+/// The setting that lists the certificate common names that TiKV and PD accept. PD's own template
+/// sets it while leaving the certificate paths empty.
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
 
-/// What a name means here.
+/// The result of translating a setting.
 pub(crate) enum Meaning {
-    /// One of our settings, with the value in our form.
+    /// A tinykv setting, with the value converted to our format.
     Ours {
-        /// The row.
         setting: &'static Setting,
-        /// The value.
         input: Input,
     },
-    /// Nothing: by this value they say that it is not set.
+    /// A value that TiKV or PD treats as unset.
     NotSet,
-    /// In API mode v1, that raw keys may expire.
+    /// TiKV's `storage.enable-ttl`, which turns API mode v1 into v1ttl.
     TimeToLive,
-    /// Nothing: the name exists elsewhere.
+    /// A TiKV or PD setting that tinykv ignores.
     NoEffect {
-        /// What to know about it, if there is something.
+        /// An optional explanation for the warning.
         why: Option<&'static str>,
     },
-    /// Something that this version can't do and must not pretend to.
+    /// An unsupported setting that would be unsafe to ignore.
     Refused {
-        /// What was asked for.
         message: String,
-        /// The way out.
         remedy: String,
     },
-    /// Nobody knows it.
+    /// A name that none of tinykv, TiKV and PD knows.
     Unknown {
-        /// The setting of ours that comes nearest.
+        /// The tinykv setting with the most similar name, if any.
         nearest: Option<&'static str>,
     },
 }
 
-/// Settings that have the same name here, and of which PD takes an empty value or 0 for one that is not set.
+/// Settings shared with PD for which PD treats an empty value or 0 as unset.
 const DEFAULT_IF_EMPTY: &[&str] = &[
     "log.level",
     "log.format",
@@ -59,7 +58,7 @@ const DEFAULT_IF_EMPTY: &[&str] = &[
     "schedule.low-space-ratio",
 ];
 
-/// Timers that a store can't do without. Files of TiKV may have an interval of 0 for them.
+/// Timers that a store cannot run without. TiKV configuration files may set their interval to 0.
 const ALWAYS_ON: &[&str] = &[
     "raftstore.pd-heartbeat-tick-interval",
     "raftstore.pd-store-heartbeat-tick-interval",
@@ -67,7 +66,7 @@ const ALWAYS_ON: &[&str] = &[
     "storage.ttl-check-poll-interval",
 ];
 
-/// Their name, our name, and how the value changes on the way.
+/// A TiKV or PD name, the corresponding tinykv name, and a function that converts the value.
 type Alias = (&'static str, &'static str, fn(&Input) -> Input);
 
 const ALIASES: &[Alias] = &[
@@ -77,7 +76,7 @@ const ALIASES: &[Alias] = &[
     ("pd.endpoints", "scheduler.endpoints", same),
     ("storage.api-version", "storage.api", same),
     ("memory-usage-limit", "memory.limit", same),
-    // These were in another section once.
+    // Names from older TiKV releases.
     ("raftstore.region-max-size", "coprocessor.region-max-size", same),
     ("raftstore.region-split-size", "coprocessor.region-split-size", same),
     ("log-level", "log.level", same),
@@ -96,32 +95,32 @@ const ALIASES: &[Alias] = &[
     ("security.cacert-path", "security.ca-path", same),
 ];
 
-/// The names of theirs, one a line. See there.
+/// The setting names of TiKV and PD, one per line. The file's header describes the format.
 const NAMES: &str = include_str!("foreign_names.txt");
 
-/// Whether `name` is another system's name of one of our settings.
+/// Returns true if `name` is TiKV's or PD's name for a tinykv setting.
 pub(crate) fn is_alias(name: &str) -> bool {
     ALIASES.iter().any(|(theirs, ..)| *theirs == name)
 }
 
-/// Whether this value of one of our settings stands for its default.
+/// Returns true if `input` selects the default value of the setting `name`.
 pub(crate) fn means_default(name: &str, input: &Input) -> bool {
     let is_blank = matches!(input, Input::Text(text) if text.trim().is_empty());
     DEFAULT_IF_EMPTY.contains(&name) && (is_blank || is_zero(input))
 }
 
-/// What `name` with this value means here.
+/// Translates a setting name and value, which may be in TiKV's or PD's format.
 pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
     if name == "storage.engine"
         && matches!(input, Input::Text(text) if text == "raft-kv" || text == "partitioned-raft-kv")
     {
-        return Meaning::NoEffect { why: Some("the engines here are fjall, rocksdb and memory") };
+        return Meaning::NoEffect { why: Some("the supported engines are fjall, rocksdb and memory") };
     }
     if means_default(name, input) {
         return Meaning::NotSet;
     }
     if ALWAYS_ON.contains(&name) && is_zero(input) {
-        return Meaning::NoEffect { why: Some("this timer can't be turned off") };
+        return Meaning::NoEffect { why: Some("this timer cannot be disabled") };
     }
     if let Some(setting) = find(name) {
         return Meaning::Ours { setting, input: input.clone() };
@@ -130,7 +129,7 @@ pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
         if says_not_set(input) || (*ours == "memory.limit" && is_zero(input)) {
             return Meaning::NotSet;
         }
-        let setting = find(ours).expect("aliases name settings that exist");
+        let setting = find(ours).expect("alias should refer to an existing setting");
         return Meaning::Ours { setting, input: convert(input) };
     }
     if let Some(refused) = refused(name, input) {
@@ -143,7 +142,8 @@ pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
     if names().any(|known| covers(known, name)) {
         return Meaning::NoEffect { why: None };
     }
-    // A slip of the keyboard in a section that both have must not pass as one of theirs.
+    // Unknown names in some sections are accepted as TiKV's or PD's. Still report a near miss of
+    // one of our names as a typo.
     let mut sections = names().filter_map(|line| line.strip_suffix(".*"));
     let is_theirs = sections.any(|section| covers(section, name));
     match nearest(name) {
@@ -155,28 +155,28 @@ pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
     }
 }
 
-/// What must not be ignored: it promises more than this version keeps.
+/// Rejects the settings that tinykv neither supports nor can safely ignore.
 fn refused(name: &str, input: &Input) -> Option<Meaning> {
     let (message, remedy) = match name {
         ALLOWED_NAMES if is_set(input) && !says_not_set(input) => {
-            let message = format!("{name} lets some names in; here security.roles-path does");
-            (message, "name a file with the line \"NAME\" = \"peer\" for each of them")
+            let message = format!("{name} is not supported, use security.roles-path instead");
+            (message, "add the line \"NAME\" = \"peer\" to the roles file for each allowed name")
         }
         "security.encryption.data-encryption-method"
             if is_set(input) && !matches!(input, Input::Text(method) if method == "plaintext") =>
         {
             let message =
-                format!("{name} asks for encrypted files, and data are not encrypted here");
-            (message, "encrypt the disk, and leave this out")
+                format!("{name} is set, but tinykv does not support encryption at rest");
+            (message, "use disk encryption and remove this setting")
         }
         "security.ca" | "security.cert" | "security.key" if is_set(input) => {
-            let message = format!("{name} asks for TLS by a name that has no effect here");
-            (message, "security.ca-path, cert-path and key-path name the files")
+            let message = format!("{name} is not supported and would not enable TLS");
+            (message, "set security.ca-path, cert-path and key-path instead")
         }
         "initial-cluster" if several(input) => {
             let message =
-                "initial-cluster names schedulers by their peer-urls, which they do not have here";
-            (message.to_owned(), "list their client-urls in scheduler.initial-cluster")
+                "initial-cluster lists peer URLs, which tinykv schedulers do not have";
+            (message.to_owned(), "list the members' client-urls in scheduler.initial-cluster")
         }
         _ => return None,
     };
@@ -196,7 +196,7 @@ fn several(input: &Input) -> bool {
     }
 }
 
-/// Whether a value of theirs stands for none, as their own templates have it.
+/// Returns true for the values that mean "unset" in TiKV's and PD's configuration templates.
 fn says_not_set(input: &Input) -> bool {
     match input {
         Input::Text(text) => {
@@ -208,7 +208,7 @@ fn says_not_set(input: &Input) -> bool {
     }
 }
 
-/// Whether it is the number 0, or no time at all.
+/// Returns true for the number 0 or a zero duration.
 fn is_zero(input: &Input) -> bool {
     match input {
         Input::Integer(0) | Input::Float(0.0) => true,
@@ -217,20 +217,21 @@ fn is_zero(input: &Input) -> bool {
     }
 }
 
-/// Whether `name` is `known`, or something below it.
+/// Returns true if `name` equals `known` or is nested under it.
 fn covers(known: &str, name: &str) -> bool {
     name.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// The setting of ours that comes nearest to `name`, with the distance, if it is near at all.
+/// Returns the setting most similar to `name` and its edit distance, or `None` if no setting is
+/// close.
 fn nearest(name: &str) -> Option<(&'static str, usize)> {
     let last = name.rsplit('.').next().unwrap_or(name);
     SETTINGS
         .iter()
         .map(|setting| {
-            let (_, key) = setting.name.split_once('.').expect("settings have a section");
+            let (_, key) = setting.name.split_once('.').expect("setting name should include a section");
             let whole = strsim::osa_distance(name, setting.name);
-            // The right key in the wrong section, or without one.
+            // Also match a correct key in a wrong or missing section.
             let elsewhere = strsim::osa_distance(last, key) + 2;
             (setting.name, whole.min(elsewhere))
         })
@@ -242,7 +243,7 @@ fn same(input: &Input) -> Input {
     input.clone()
 }
 
-/// A number alone counts MiB.
+/// Interprets a bare integer as a size in MiB.
 fn mebibytes(input: &Input) -> Input {
     match input {
         Input::Integer(n) => Input::Text(format!("{n}MiB")),
@@ -250,7 +251,7 @@ fn mebibytes(input: &Input) -> Input {
     }
 }
 
-/// One listener is enough here: the first.
+/// Picks the first address of a list, because the scheduler has a single listener.
 fn first_address(input: &Input) -> Input {
     let first = match input {
         Input::Text(text) => address::several(text).next(),
@@ -260,15 +261,17 @@ fn first_address(input: &Input) -> Input {
     Input::Text(first.unwrap_or_default().to_owned())
 }
 
-/// Collects settings without effect, so that a full file of theirs gives a few lines and not hundreds.
+/// Groups ignored settings by section, so that a full TiKV or PD file produces a few warnings
+/// instead of hundreds.
 #[derive(Default)]
 pub(crate) struct Ineffective {
-    /// Section, first name, its origin, how many; in the order of their first appearance.
+    /// For each section, in order of appearance: its name, its first ignored setting, that
+    /// setting's origin, and the number of ignored settings.
     sections: Vec<(String, String, Origin, usize)>,
 }
 
 impl Ineffective {
-    /// Notes one.
+    /// Records an ignored setting.
     pub(crate) fn add(&mut self, name: &str, origin: Origin) {
         let section = name.split_once('.').map_or("", |(section, _)| section);
         match self.sections.iter_mut().find(|(known, ..)| known == section) {
@@ -277,21 +280,21 @@ impl Ineffective {
         }
     }
 
-    /// One warning a section.
+    /// Returns one warning per section.
     pub(crate) fn into_problems(self) -> impl Iterator<Item = Problem> {
         self.sections.into_iter().map(|(section, name, origin, count)| Problem {
             code: Code::IgnoredSetting,
             origin: Some(origin),
             message: match count {
-                1 => format!("{name} has no effect here"),
+                1 => format!("{name} has no effect in tinykv"),
                 _ if section.is_empty() => {
-                    format!("{name} and {} more settings have no effect here", count - 1)
+                    format!("{name} and {} more settings have no effect in tinykv", count - 1)
                 }
                 _ => format!(
-                    "{count} settings of [{section}] have no effect here, {name} is the first"
+                    "{count} settings in [{section}] have no effect in tinykv, starting with {name}"
                 ),
             },
-            remedy: Some("they are TiKV's or PD's; `tinykv config sample` prints ours".to_owned()),
+            remedy: Some("remove the TiKV or PD settings; `tinykv config sample` lists the supported ones".to_owned()),
         })
     }
 }

@@ -1,7 +1,9 @@
-//! Layers of configuration: default < file < environment < flag, with the origin of every value.
+//! Merges the configuration sources (default < file < environment < flag) and tracks the origin of
+//! every value.
 //!
-//! Pure: the caller reads the file and the environment. Nothing stops at the first problem; a source with a problem
-//! still gives its other values, so that checks of values against each other see what the user meant.
+//! This module does no I/O: the caller reads the file and the environment. Loading continues after
+//! a problem, and the valid values of a source are still applied. That way, checks across settings
+//! see the values that the user intended.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
@@ -13,19 +15,19 @@ use super::{
 };
 use crate::Roles;
 
-/// Where a value came from.
+/// The source of a setting's value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Origin {
-    /// Nobody set it.
+    /// The built-in default.
     #[default]
     Default,
-    /// Nobody set it, and it depends on the machine; the text says how.
+    /// Derived from the machine, the data directory or another setting. The string explains how.
     Detected(String),
-    /// A line of the file.
+    /// A line in the configuration file.
     File(Location),
-    /// An environment variable, by its name.
+    /// The environment variable with this name.
     Environment(String),
-    /// A flag, as typed.
+    /// A command-line flag, as the user typed it.
     Flag(String),
 }
 
@@ -43,42 +45,45 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Where a process gets its API mode from.
+/// How a process determines its API mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ApiModeSource {
-    /// `storage.api` was set. The process takes part only in a cluster with that mode.
+    /// `storage.api` is set. The process only joins a cluster with that mode.
     Setting,
-    /// `storage.api` was not set. The process adopts the cluster's mode, which the first store chooses.
+    /// `storage.api` is not set. The process adopts the cluster's mode, which the first store
+    /// chooses.
     Cluster,
 }
 
-/// The defaults to start from.
+/// The set of defaults that the sources are applied to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Base {
-    /// A whole cluster on a developer's machine: small, the same everywhere, and quiet.
+    /// A local development cluster, with a small fixed memory limit and quiet logs.
     Dev,
-    /// A process that has the machine for itself: memory follows the machine.
+    /// A dedicated server, whose memory limit is derived from the machine's memory.
     Server,
-    /// One of the course's programs: as `Server`, with the course's name of a member, and a free status port, since
-    /// several of its stores run side by side and know nothing of that port.
+    /// The TinyKV course binaries. Like `Server`, but with the course's default member name and an
+    /// ephemeral status port. The course runs several stores on one machine without configuring
+    /// that port.
     Course,
 }
 
-/// A configuration file, read by the caller.
+/// A configuration file that the caller has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// The name for messages.
+    /// The file name, used in error messages.
     pub name: PathBuf,
-    /// The text.
+    /// The file contents.
     pub text: String,
 }
 
 impl File {
-    /// A file as it lies on the disk: UTF-8, or UTF-16 with the mark that editors write at its beginning.
+    /// Decodes the contents of a file, which must be UTF-8, or UTF-16 with a byte order mark.
     ///
     /// # Errors
-    /// It is in another encoding; says where that shows.
+    /// Returns a problem with the location of the first invalid byte if the file has another
+    /// encoding.
     pub fn decode(name: impl Into<PathBuf>, bytes: &[u8]) -> Result<File, Problem> {
         let name = name.into();
         let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -91,7 +96,7 @@ impl File {
             [0xef, 0xbb, 0xbf, rest @ ..] => std::str::from_utf8(rest).ok().map(str::to_owned),
             _ => std::str::from_utf8(bytes).ok().map(str::to_owned),
         };
-        // TOML has no use for zero bytes; UTF-16 without its mark is full of them.
+        // TOML never contains NUL bytes, so they indicate UTF-16 without a byte order mark.
         if let Some(text) = text.filter(|text| !text.contains('\0')) {
             return Ok(File { name, text });
         }
@@ -101,7 +106,7 @@ impl File {
         Err(Problem {
             code: Code::InvalidSetting,
             origin: Some(Origin::File(Location::of(&name, &before, before.len()))),
-            message: "is in an encoding that is not known here".to_owned(),
+            message: "unsupported text encoding".to_owned(),
             remedy: Some("save the file as UTF-8".to_owned()),
         })
     }
@@ -110,16 +115,16 @@ impl File {
 /// A setting given on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flag {
-    /// The flag as the user typed it, for messages.
+    /// The flag as the user typed it, used in error messages.
     pub flag: String,
-    /// Full name of the setting.
+    /// The full name of the setting.
     pub setting: String,
-    /// The value.
+    /// The unparsed value.
     pub value: String,
 }
 
 impl Flag {
-    /// A flag of its own, such as `--addr`, for one setting.
+    /// Creates a dedicated flag for one setting, such as `--addr`.
     pub fn new(
         flag: impl Into<String>,
         setting: impl Into<String>,
@@ -129,27 +134,27 @@ impl Flag {
     }
 }
 
-/// Everything that a configuration is made of, from the weakest to the strongest.
+/// The inputs to [`load`], in increasing order of precedence.
 #[derive(Clone, Debug)]
 pub struct Sources {
-    /// Defaults.
+    /// The defaults to start from.
     pub base: Base,
-    /// Facts that defaults depend on.
+    /// The machine properties that some defaults depend on.
     pub machine: Machine,
-    /// What the process will be; listeners of the other role are not judged.
+    /// The servers that the process will run. Only their listen addresses are validated.
     pub roles: Roles,
-    /// The file, if one was named.
+    /// The configuration file, if any.
     pub file: Option<File>,
-    /// The environment; only `TINYKV_SECTION__KEY` and `LOG_LEVEL` matter.
+    /// The environment variables. Only `TINYKV_SECTION__KEY` and `LOG_LEVEL` are used.
     pub environment: Vec<(String, String)>,
-    /// Arguments of `--config`, `KEY=VALUE`.
+    /// The `KEY=VALUE` arguments of `--config`.
     pub settings: Vec<String>,
-    /// Flags of their own; stronger than `settings`.
+    /// Dedicated flags, which override `settings`.
     pub flags: Vec<Flag>,
 }
 
 impl Sources {
-    /// Defaults alone, on a machine of which nothing is known.
+    /// Creates sources with only the defaults and no information about the machine.
     pub fn new(base: Base) -> Sources {
         Sources {
             base,
@@ -163,24 +168,25 @@ impl Sources {
     }
 }
 
-/// A configuration that is valid, and where its values came from.
+/// A validated configuration and the origins of its values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Loaded {
-    /// The configuration.
+    /// The merged configuration.
     pub config: Config,
-    /// Origins by full name; a setting that is absent has its default.
+    /// The origin of each value, by full setting name. Settings that are not listed have their
+    /// default.
     pub origins: BTreeMap<&'static str, Origin>,
-    /// What was understood and has no effect, and what is allowed and unwise.
+    /// Warnings about ignored settings and risky values.
     pub warnings: Vec<Problem>,
 }
 
 impl Loaded {
-    /// Where the value of a setting came from.
+    /// Returns the origin of a setting's value.
     pub fn origin(&self, setting: &str) -> Origin {
         self.origins.get(setting).cloned().unwrap_or_default()
     }
 
-    /// Whether the process requires its `storage.api` or adopts the cluster's.
+    /// Returns whether the process requires the configured `storage.api` or adopts the cluster's.
     pub fn api_source(&self) -> ApiModeSource {
         match self.origin("storage.api") {
             Origin::Default | Origin::Detected(_) => ApiModeSource::Cluster,
@@ -188,7 +194,7 @@ impl Loaded {
         }
     }
 
-    /// Every setting as (full name, value as people read it, origin), in the order of the sample file.
+    /// Returns the full name, display value and origin of every setting, in sample file order.
     pub fn rows(&self) -> impl Iterator<Item = (&'static str, String, Origin)> + '_ {
         SETTINGS.iter().map(|setting| {
             (setting.name, (setting.to_text)(&self.config), self.origin(setting.name))
@@ -196,16 +202,16 @@ impl Loaded {
     }
 }
 
-/// Merges the sources and checks the result.
+/// Merges the sources and validates the result.
 ///
 /// # Errors
-/// All problems of all sources; a configuration with a problem is never used.
+/// Returns all problems found in any source. No configuration is returned if there is one.
 pub fn load(sources: Sources) -> Result<Loaded, LoadError> {
     let (machine, roles) = (sources.machine.clone(), sources.roles);
     merge(sources, |_| true).finish(&machine, roles)
 }
 
-/// Merges the settings of the sources whose names are `wanted`.
+/// Merges the sources, keeping only the settings for which `wanted` returns true.
 pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
     let mut layers = Layers::new(sources.base, &sources.machine);
 
@@ -213,7 +219,8 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
         match file::entries(file) {
             Ok(mut entries) => {
                 entries.retain(|entry| wanted(&entry.name));
-                // Our own spelling wins over theirs, wherever it stands in the file.
+                // Apply aliases first, so that tinykv's own name wins regardless of its position in
+                // the file.
                 entries.sort_by_key(|entry| !foreign::is_alias(&entry.name));
                 for entry in entries {
                     layers.apply(&entry.name, &entry.input, Origin::File(entry.location));
@@ -222,7 +229,7 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
             Err(problems) => layers.errors.extend(problems),
         }
     }
-    // In the order of the names: the same on every start, and `TINYKV_LOG__LEVEL` wins over `LOG_LEVEL`.
+    // Sort by name for determinism. This also lets `TINYKV_LOG__LEVEL` override `LOG_LEVEL`.
     let mut environment = sources.environment;
     environment.sort_unstable();
     for (name, value) in environment {
@@ -242,7 +249,7 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
             None => layers.errors.push(Problem {
                 code: Code::InvalidSetting,
                 origin: Some(flag),
-                message: "takes KEY=VALUE".to_owned(),
+                message: "expected KEY=VALUE".to_owned(),
                 remedy: Some("--config server.addr=127.0.0.1:20160".to_owned()),
             }),
         }
@@ -253,9 +260,9 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
     layers
 }
 
-/// The setting that an environment variable names: `TINYKV_SERVER__STATUS_ADDR` is `server.status-addr`.
-/// `LOG_LEVEL` is the course's. Others without the double underscore have other meanings (`TINYKV_ENDPOINTS`) or are
-/// not ours.
+/// Maps an environment variable to a setting name, e.g. `TINYKV_SERVER__STATUS_ADDR` to
+/// `server.status-addr`. `LOG_LEVEL` is supported for the TinyKV course. Other variables without a
+/// double underscore, such as `TINYKV_ENDPOINTS`, are not settings.
 fn environment_setting(name: &str) -> Option<String> {
     if name == "LOG_LEVEL" {
         return Some("log.level".to_owned());
@@ -264,7 +271,7 @@ fn environment_setting(name: &str) -> Option<String> {
     Some(rest.to_ascii_lowercase().replace("__", ".").replace('_', "-"))
 }
 
-/// The row of a full name.
+/// Looks up a setting by its full name.
 pub(crate) fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
 }
@@ -278,16 +285,16 @@ fn in_order_of_sources(problem: &Problem) -> (u8, usize, usize) {
     }
 }
 
-/// The state of a merge.
+/// The intermediate state while the sources are merged.
 pub(super) struct Layers {
     config: Config,
     origins: BTreeMap<&'static str, Origin>,
     errors: Vec<Problem>,
     warnings: Vec<Problem>,
     ineffective: foreign::Ineffective,
-    /// Where it was said, in TiKV's way, that raw keys may expire.
+    /// The origin of TiKV's `storage.enable-ttl`, if it is enabled.
     time_to_live: Option<Origin>,
-    /// What is said against [`foreign::ALLOWED_NAMES`], if connections are encrypted.
+    /// Problems with [`foreign::ALLOWED_NAMES`]. They become errors only if TLS is enabled.
     allowed_names: Vec<Problem>,
 }
 
@@ -306,10 +313,10 @@ impl Layers {
         }
         if let (Base::Server | Base::Course, Some(memory)) = (base, machine.memory) {
             config.memory.limit = default_memory_limit(memory);
-            let whose = if machine.is_memory_limited { "its control group" } else { "the machine" };
+            let whose = if machine.is_memory_limited { "the cgroup limit" } else { "system memory" };
             origins.insert(
                 "memory.limit",
-                Origin::Detected(format!("a quarter of {memory} of {whose}, within bounds")),
+                Origin::Detected(format!("a quarter of {whose} ({memory}), clamped to between 128MiB and 8GiB")),
             );
         }
         Layers {
@@ -323,7 +330,7 @@ impl Layers {
         }
     }
 
-    /// Takes one value of one source.
+    /// Applies one value from one source, recording an error or warning if necessary.
     fn apply(&mut self, name: &str, input: &Input, origin: Origin) {
         let (setting, input) = match foreign::translate(name, input) {
             foreign::Meaning::Ours { setting, input } => (setting, input),
@@ -337,7 +344,7 @@ impl Layers {
                 return self.warnings.push(Problem {
                     code: Code::IgnoredSetting,
                     origin: Some(origin),
-                    message: format!("{name} has no effect here: {why}"),
+                    message: format!("{name} has no effect in tinykv: {why}"),
                     remedy: None,
                 });
             }
@@ -375,7 +382,7 @@ impl Layers {
         }
     }
 
-    /// What was set, without the checks that a server needs.
+    /// Returns the merged configuration, skipping the validation that servers need.
     pub(super) fn into_config(self) -> Result<Config, LoadError> {
         if self.errors.is_empty() {
             Ok(self.config)
@@ -412,24 +419,26 @@ impl Layers {
         Ok(Loaded { config: self.config, origins: self.origins, warnings: self.warnings })
     }
 
-    /// Sets what nobody has set and what follows from what somebody has.
+    /// Derives the values of unset settings from related settings that are set.
     fn derive(&mut self) {
         let Config { node, scheduler, storage, coprocessor: regions, raftstore, .. } =
             &mut self.config;
         let is_one_of_many = 1 < scheduler.initial_cluster.len() || !scheduler.join.is_empty();
         if is_one_of_many && !self.origins.contains_key("node.name") {
-            // Members on one machine can't all have its name.
+            // The default name derived from the host name would clash between members on one
+            // machine.
             node.name = Config::default().node.name;
         }
         if let Some(origin) = self.time_to_live.take().filter(|_| storage.api == ApiMode::V1) {
             storage.api = ApiMode::V1Ttl;
             self.origins.insert("storage.api", origin);
         }
-        // A store that is silent for twice as long gets neither leaders nor replicas.
+        // The scheduler stops giving leaders and replicas to a store after twice this time without
+        // a heartbeat.
         const REPORTS_MAX: Duration = Duration::from_secs(10);
         if REPORTS_MAX < raftstore.pd_store_heartbeat_tick_interval {
             raftstore.pd_store_heartbeat_tick_interval = REPORTS_MAX;
-            let why = "the longest one that no store is missed for";
+            let why = "capped so that the store is not considered disconnected";
             let origin = Origin::Detected(why.to_owned());
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
         }
@@ -441,7 +450,7 @@ impl Layers {
             }
             does
         };
-        const LARGER: &str = "half as much again as";
+        const LARGER: &str = "1.5 times";
         const SMALLER: &str = "two thirds of";
         if follows("coprocessor.region-max-size", "coprocessor.region-split-size", LARGER) {
             regions.region_max_size = regions.region_split_size.share(3, 2);
@@ -451,7 +460,7 @@ impl Layers {
         let keys = "coprocessor.region-split-keys";
         if follows(keys, "coprocessor.region-max-keys", SMALLER) {
             regions.region_split_keys = regions.region_max_keys / 3 * 2;
-        } else if follows(keys, "coprocessor.region-split-size", "10,000 for each MiB of") {
+        } else if follows(keys, "coprocessor.region-split-size", "10,000 per MiB of") {
             let mebibytes = regions.region_split_size.0.div_ceil(1 << 20).max(1);
             regions.region_split_keys = usize::try_from(mebibytes * 10_000).unwrap_or(usize::MAX);
         }
@@ -466,16 +475,19 @@ impl Layers {
         }
     }
 
-    /// A scheduler on every interface with nothing to advertise: the address by which others most likely
-    /// reach this machine is advertised; without a network there are no others. Port 0 stays, the bound port takes its place. (A store finds
-    /// its address when it has found its scheduler.)
+    /// Picks an address to advertise if the scheduler listens on a wildcard address and has no
+    /// `advertise-addr`. It uses the machine's primary address, or loopback if there is no network.
+    /// Port 0 is kept, and later replaced with the bound port.
+    ///
+    /// A store determines its address later, from its route to the scheduler.
     fn detect_advertised(&mut self, machine: &Machine) {
         let scheduler = &mut self.config.scheduler;
         let Ok(listen) = scheduler.addr.parse::<Address>() else { return };
         if !listen.is_wildcard() || !scheduler.advertise_addr.is_empty() {
             return;
         }
-        // `[::]` accepts both families. It advertises IPv6 if the other schedulers use that, or if there is nothing else.
+        // `[::]` accepts both address families. Advertise IPv6 if the other members use it or if
+        // there is no IPv4 address.
         let is_ipv6 = listen.host.contains(':');
         let mut others = scheduler.initial_cluster.iter().chain(&scheduler.join);
         let ipv6 = machine.ipv6_address.filter(|_| is_ipv6);
@@ -486,11 +498,11 @@ impl Layers {
         };
         let (host, how) = match address {
             Some(ip) => {
-                (ip.to_string(), "the address by which others most likely reach this machine")
+                (ip.to_string(), "the primary IP address of this machine")
             }
             None => {
                 let loopback = if is_ipv6 { "::1" } else { "127.0.0.1" };
-                (loopback.to_owned(), "this machine is on no network")
+                (loopback.to_owned(), "this machine has no network address")
             }
         };
         scheduler.advertise_addr = Address { host, port: listen.port }.to_string();
@@ -498,13 +510,13 @@ impl Layers {
     }
 }
 
-/// A quarter of what there is: the rest is the page cache's and the neighbours'.
+/// Returns a quarter of `memory`, clamped. The rest is left for the page cache and other processes.
 fn default_memory_limit(memory: ByteSize) -> ByteSize {
     let quarter = memory.share(1, 4).bytes() >> 20;
     ByteSize::mib(quarter).clamp(ByteSize::mib(128), ByteSize::gib(8))
 }
 
-/// Whether the engine is in this binary.
+/// Returns true if this binary was built with the engine.
 pub(crate) fn is_compiled_in(engine: EngineKind) -> bool {
     match engine {
         EngineKind::Memory => true,

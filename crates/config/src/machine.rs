@@ -1,7 +1,8 @@
-//! Facts of the machine that defaults depend on: memory, the address that others reach it by, processors.
+//! Detects the machine properties that defaults depend on: memory, IP addresses and CPU count.
 //!
-//! [`Machine::detect`] is the only place of the configuration that looks at the machine, beside `recall.rs`, which looks at the
-//! data; everything else takes a [`Machine`] as input. A fact that can't be found out is absent, never an error.
+//! [`Machine::detect`] is the only part of configuration loading that inspects the machine.
+//! Everything else takes a [`Machine`] as input, except for `persisted.rs`, which reads the data
+//! directory. A property that cannot be detected is left unset and is never an error.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
@@ -11,25 +12,25 @@ use std::{
 
 use super::ByteSize;
 
-/// What is known of this machine. The default knows nothing.
+/// The detected properties of this machine. In the default value, all of them are unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// Memory that this process may use.
+    /// The memory available to this process.
     pub memory: Option<ByteSize>,
-    /// Whether `memory` is the limit of a control group, not all of the machine's.
+    /// Whether `memory` is a cgroup limit instead of the machine's total memory.
     pub is_memory_limited: bool,
-    /// What other machines most likely reach this one by.
+    /// The IPv4 address at which other machines can most likely reach this one.
     pub address: Option<IpAddr>,
-    /// The IPv6 address that other machines most likely reach this one by.
+    /// The IPv6 address at which other machines can most likely reach this one.
     pub ipv6_address: Option<IpAddr>,
-    /// The machine's name.
+    /// The host name.
     pub hostname: Option<String>,
-    /// Processors that this process may use; 0 if unknown.
+    /// The number of CPUs available to this process, or 0 if unknown.
     pub processors: usize,
 }
 
 impl Machine {
-    /// Looks at the machine. Takes well under a millisecond and sends nothing.
+    /// Inspects the machine. This takes well under a millisecond and sends no packets.
     pub fn detect() -> Machine {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
         let (memory, is_memory_limited) = usable_memory(read);
@@ -44,33 +45,36 @@ impl Machine {
         }
     }
 
-    /// Processors that this process may use; 0 if unknown.
+    /// Returns the number of CPUs available to this process, or 0 if unknown.
     pub fn processors() -> usize {
         std::thread::available_parallelism().map_or(0, NonZero::get)
     }
 }
 
-/// The address by which others most likely reach this machine: that of the default route, or without one that on the first
-/// network that it is part of.
+/// Returns the machine's primary IPv4 address: the source address of the default route or, if there
+/// is none, of the first network in the routing table.
 pub(super) fn likely_address() -> Option<IpAddr> {
-    // An address of the documentation range (RFC 5737): never on a local network.
+    // This documentation address (RFC 5737) is never on a local network, so it selects the default
+    // route.
     const FAR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let far = std::iter::once(FAR).chain(neighbours(&routes));
     far.map(|far| SocketAddr::new(far.into(), 9)).find_map(address_toward)
 }
 
-/// The source address of the default IPv6 route. A link-local address is useless to others without its zone.
+/// Returns the source address of the default IPv6 route. Link-local addresses are skipped, because
+/// they are unusable without a zone id.
 pub(super) fn likely_ipv6_address() -> Option<IpAddr> {
-    // An address of the documentation range (RFC 3849).
+    // A documentation address (RFC 3849), which selects the default route.
     const FAR: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
     let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     address_toward(SocketAddr::new(FAR.into(), 9)).filter(|ip| !is_link_local(ip))
 }
 
-/// An address on each network of the kernel's table of routes.
+/// Returns one address in each network listed in `/proc/net/route`.
 fn neighbours(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
-    // Interface, destination, gateway, flags, and more. Addresses are numbers as they lie in memory.
+    // The second column is the destination, as a hexadecimal integer whose native-endian bytes are
+    // the address.
     let destinations = routes.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1));
     let networks = destinations.filter_map(|text| u32::from_str_radix(text, 16).ok());
     networks.filter(|network| *network != 0).map(|network| {
@@ -79,8 +83,8 @@ fn neighbours(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
     })
 }
 
-/// The address that this machine sends from to `far`; `None` without a way there, and if `far` is this machine. Connecting a
-/// datagram socket only picks a route: nothing is sent.
+/// Returns the local source address for packets to `remote`, or `None` if there is no route or the
+/// source is a loopback address. Connecting a UDP socket only selects a route and sends nothing.
 pub(super) fn address_toward(far: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = match far {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -92,7 +96,8 @@ pub(super) fn address_toward(far: SocketAddr) -> Option<IpAddr> {
     (!address.is_loopback() && !address.is_unspecified()).then_some(address)
 }
 
-/// The smaller of the machine's memory and the limits of its control groups, and whether a limit was the smaller.
+/// Returns the smaller of the machine's memory and the cgroup limit, and whether that is the cgroup
+/// limit.
 fn usable_memory(read: impl Fn(&Path) -> Option<String>) -> (Option<ByteSize>, bool) {
     let total = read(Path::new("/proc/meminfo")).as_deref().and_then(mem_total);
     let limit = cgroup_limit(&read).filter(|limit| total.is_none_or(|total| *limit < total));
@@ -104,12 +109,13 @@ fn mem_total(meminfo: &str) -> Option<ByteSize> {
     line.trim().strip_suffix("kB")?.trim().parse().ok().map(ByteSize::kib)
 }
 
-/// The smallest memory limit on the way from this process's control group to the root; version 2, then version 1.
+/// Returns the smallest memory limit of this process's cgroup and its ancestors. Supports cgroup v1
+/// and v2.
 fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<ByteSize> {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mut smallest: Option<ByteSize> = None;
     for line in groups.lines() {
-        // "0::/path" in version 2, "5:memory:/path" in version 1.
+        // The format is "0::/path" in cgroup v2 and "5:memory:/path" in cgroup v1.
         let mut fields = line.splitn(3, ':');
         let (Some(_), Some(controllers), Some(path)) =
             (fields.next(), fields.next(), fields.next())
@@ -124,7 +130,8 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<ByteSize> {
             continue;
         };
         let group = PathBuf::from(root).join(path.trim_start_matches('/'));
-        // In a container the path may name a folder outside of it; its root is then the container's own group.
+        // In a container, the path may point outside the mounted hierarchy. The mount root is then
+        // the container's own cgroup.
         for folder in group.ancestors().take_while(|folder| folder.starts_with(root)) {
             let limit =
                 read(&folder.join(file)).and_then(|text| text.trim().parse().ok()).map(ByteSize);

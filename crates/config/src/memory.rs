@@ -1,53 +1,62 @@
-//! What `memory.limit` is for. Whatever can grow has its share, and together with what lies between they are all of it.
+//! Divides `memory.limit` among the components of a store. Every cache, buffer and queue that can
+//! grow gets a share. The shares plus the fixed overhead add up to the limit.
 
 use types::limits;
 
 use super::{ByteSize, MemorySettings};
 
-/// What a process takes beside all that is counted: code, threads, connections, what it knows of its regions.
+/// The baseline memory of a process outside any quota: code, thread stacks, connections and region
+/// metadata.
 const PROGRAM: ByteSize = ByteSize::mib(72);
 
-/// The largest request while it is carried out: as it came, as changes, and as an entry of the log.
+/// The memory for executing the largest request. It exists three times: as received, as a list of
+/// modifications, and as a Raft log entry.
 const REQUEST: ByteSize = ByteSize(3 * limits::ENTRY_BYTES_MAX as u64);
 
-/// What the allocator keeps for all threads in pages that are partly used, whatever the limit.
+/// The memory that the allocator holds in partly used per-thread pages. It does not depend on the
+/// limit.
 const THREAD_PAGES: ByteSize = ByteSize::mib(16);
 
-/// Larger tables than these would not make anything faster either.
+/// The maximum SST size. Larger files do not improve performance.
 const TABLE_MAX: ByteSize = ByteSize::mib(64);
 
-/// With less memory there is one merge at a time.
+/// Below this memory limit, only one compaction runs at a time.
 const MERGES_ALONE_BELOW: ByteSize = ByteSize::gib(2);
 
-/// More of these do not make anything faster.
+/// Caps on the individual shares. Larger values do not improve performance.
 const ROW_CACHE_MAX: ByteSize = ByteSize::mib(64);
 const RAFT_LOG_MAX: ByteSize = ByteSize::mib(32);
 const REQUESTS_MAX: ByteSize = ByteSize::mib(64);
 
-/// What the cache of rows leaves to that of blocks, unless that is more than half.
+/// The memory reserved for the block cache before the row cache is sized, up to half of the cache
+/// budget.
 const BLOCK_CACHE_KEPT: ByteSize = ByteSize::mib(8);
 
-/// Whatever can be stored can be read, also where there is little memory.
+/// The minimum response quota, which ensures that the largest value can be read even with a small
+/// limit.
 const ANSWERS_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 
-/// The smallest store lets about a hundred large calls wait.
+/// The minimum backlog, which is enough for about a hundred large calls to wait.
 const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
 
 impl MemorySettings {
-    /// Bytes of the engine's cache of blocks, in a process with so many `stores` of this limit.
+    /// Returns the size of the engine's block cache. `stores` is the number of stores in the
+    /// process, each of which has this limit.
     pub fn block_cache(&self, stores: usize) -> ByteSize {
         ByteSize(self.caches(stores).0 - self.row_cache(stores).0)
     }
 
-    /// Bytes of keys and values that were read lately. They come first: the page cache has blocks, too.
+    /// Returns the size of the row cache, which holds recently read key-value pairs. It has
+    /// priority over the block cache, because the OS page cache also holds blocks.
     pub fn row_cache(&self, stores: usize) -> ByteSize {
         let caches = self.caches(stores);
         let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_KEPT.0));
         beside_blocks.max(caches.share(1, 2)).min(ROW_CACHE_MAX)
     }
 
-    /// Bytes of both caches: what requests and the allocator leave of 6/16. Stores of one process divide its caches, because
-    /// the program and the allocator are there only once.
+    /// Returns the combined size of both caches: 6/16 of the budget, minus the request quotas and
+    /// allocator overhead. The size is computed for the entire process and divided among its
+    /// stores, because the baseline and allocator overhead exist only once.
     fn caches(&self, stores: usize) -> ByteSize {
         let stores = stores.max(1) as u64;
         let process = MemorySettings { limit: ByteSize(self.limit.0 * stores) };
@@ -56,62 +65,67 @@ impl MemorySettings {
         left.max(process.sixteenths(3).share(1, 2)).share(1, stores)
     }
 
-    /// Bytes of the engine's memtables at most.
+    /// Returns the maximum total size of the engine's memtables.
     pub fn memtables(&self) -> ByteSize {
         self.sixteenths(3)
     }
 
-    /// Bytes of large requests, from before they are read until they are answered. One of any size may come. As much again
-    /// is set aside for their decoded form.
+    /// Returns the quota for large requests, held from before a request is read until its response
+    /// is ready. A single request may exceed it. The same amount is reserved again for decoded
+    /// requests.
     pub fn requests(&self) -> ByteSize {
         self.sixteenths(1).min(REQUESTS_MAX)
     }
 
-    /// Bytes of unary calls that wait for the memory of requests. Only an overloaded store has any.
+    /// Returns the memory for unary calls that are waiting for the request quota. It is only used
+    /// when the store is overloaded.
     pub fn backlog(&self) -> ByteSize {
         self.sixteenths(2).max(BACKLOG_MIN)
     }
 
-    /// Bytes of answers, from when they are made until they have left.
+    /// Returns the quota for responses that are being built or sent.
     pub fn answers(&self) -> ByteSize {
         self.sixteenths(4).max(ANSWERS_MIN)
     }
 
-    /// Bytes of the newest entries of the Raft log.
+    /// Returns the size of the cache of recent Raft log entries.
     pub fn raft_log(&self) -> ByteSize {
         self.sixteenths(1).min(RAFT_LOG_MAX)
     }
 
-    /// Bytes of writes that wait for the log. One of any size may.
+    /// Returns the quota for writes that are waiting for the Raft log. A single write may exceed
+    /// it.
     pub fn writes(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::WRITE_BYTES_WAITING_MAX as u64))
     }
 
-    /// Bytes of other stores' messages that wait to be read. One of any size may.
+    /// Returns the quota for queued Raft messages from other stores. A single message may exceed
+    /// it.
     pub fn messages(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::RAFT_BYTES_WAITING_MAX as u64))
     }
 
-    /// Bytes of a table, for a store that is new. What others have written stays as large as it is.
+    /// Returns the target SST size for a new store. Existing files keep their size.
     pub fn table(&self) -> ByteSize {
         self.limit.share(1, 16).min(TABLE_MAX)
     }
 
-    /// Bytes that merges take. Each holds on to the table that it writes, and to blocks of all that it reads.
+    /// Returns the memory used by compactions. Each one buffers its output file and blocks from all
+    /// of its input files.
     fn merging(&self) -> u64 {
         2 * self.table().0 * self.merges() as u64
     }
 
-    /// How many merges there are at a time.
+    /// Returns the number of concurrent compactions.
     pub fn merges(&self) -> usize {
         if self.limit < MERGES_ALONE_BELOW { 1 } else { 2 }
     }
 
     fn sixteenths(&self, parts: u64) -> ByteSize {
-        // An allocator gives back whole pages, and keeps those of which something is in use.
+        // Reserve 1/8 for fragmentation, because the allocator cannot release a partly used page.
         let alone = PROGRAM.0 + REQUEST.0 + self.merging();
         let shared = self.limit.0.saturating_sub(alone) / 8 * 7;
-        // A limit that is not much more than the program needs still leaves a third of itself.
+        // Distribute at least a third of the limit, even if it barely covers the fixed overhead.
         let shared = shared.max(self.limit.0 / 3);
         ByteSize(shared).share(parts, 16)
     }
@@ -138,12 +152,12 @@ mod tests {
             let store =
                 REQUEST.0 + memory.merging() + shares.iter().map(|share| share.0).sum::<u64>();
             let all = PROGRAM.0 + stores as u64 * store;
-            assert!(all <= mib << 20, "{all} bytes of {mib} MiB");
+            assert!(all <= mib << 20, "shares total {all} bytes, which exceeds {mib} MiB");
             let least = ByteSize::mib(4).share(1, stores as u64);
-            assert!(shares.iter().all(|share| least <= *share), "{shares:?} of {mib} MiB");
+            assert!(shares.iter().all(|share| least <= *share), "a share is too small with a limit of {mib} MiB: {shares:?}");
         }
         let of_dev = MemorySettings { limit: ByteSize::mib(512) };
-        assert!(ByteSize::mib(48) <= of_dev.row_cache(1), "gets depend on it");
+        assert!(ByteSize::mib(48) <= of_dev.row_cache(1), "row cache is too small for fast point reads");
         let one_of_three = MemorySettings { limit: of_dev.limit.share(1, 3) };
         assert!(ByteSize::mib(16) <= one_of_three.row_cache(3));
         let small = MemorySettings { limit: ByteSize::mib(48) };

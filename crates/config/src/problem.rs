@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, and where.
+//! Configuration errors and warnings, with their source locations.
 
 use std::{fmt, path::PathBuf};
 
@@ -6,19 +6,19 @@ use types::Code;
 
 use super::Origin;
 
-/// A place in a configuration file; line and column count from 1.
+/// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// The file, as the user named it.
+    /// The file path, as the user gave it.
     pub file: PathBuf,
-    /// The line.
+    /// The 1-based line number.
     pub line: usize,
-    /// The column, in characters.
+    /// The 1-based column, in characters.
     pub column: usize,
 }
 
 impl Location {
-    /// The place of byte `offset` in `text`.
+    /// Returns the location of byte `offset` in `text`.
     pub(crate) fn of(file: &std::path::Path, text: &str, offset: usize) -> Location {
         let before = text.get(..offset).unwrap_or(text);
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
@@ -36,27 +36,27 @@ impl fmt::Display for Location {
     }
 }
 
-/// One thing that is wrong (an error) or without effect (a warning).
+/// A configuration error or warning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The row of the catalogue.
+    /// The error code.
     pub code: Code,
-    /// Which source said it; `None` if no single one did.
+    /// The source of the offending value, or `None` if no single source is responsible.
     pub origin: Option<Origin>,
-    /// What is wrong, with the values.
+    /// A description of the problem, including the offending values.
     pub message: String,
-    /// What to do about it; the catalogue's remedy if this is `None`.
+    /// A specific remedy. If `None`, the catalogue's default applies.
     pub remedy: Option<String>,
 }
 
 impl Problem {
-    /// What to do about it.
+    /// Returns the suggested remedy.
     pub fn remedy(&self) -> &str {
         self.remedy.as_deref().unwrap_or(self.code.entry().remedy)
     }
 }
 
-/// Place and message on one line, without the code.
+/// Formats the origin and the message on one line, without the error code.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.origin {
@@ -69,21 +69,21 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Everything that is wrong with a configuration, at least one problem, in the order of the sources.
+/// The error returned for an invalid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadError {
-    /// The problems.
+    /// The problems found, ordered by source. There is at least one.
     pub problems: Vec<Problem>,
 }
 
 impl LoadError {
-    /// The code of the first problem.
+    /// Returns the code of the first problem.
     pub fn code(&self) -> Code {
         self.problems.first().map_or(Code::InvalidSetting, |problem| problem.code)
     }
 }
 
-/// One line a problem.
+/// Formats one problem per line.
 impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, problem) in self.problems.iter().enumerate() {

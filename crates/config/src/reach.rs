@@ -1,4 +1,4 @@
-//! The address by which others reach a store: as set, else found out from the ways that this machine has to them.
+//! Determines the address that a store advertises, from its settings or the machine's routes.
 
 use std::net::SocketAddr;
 
@@ -7,9 +7,15 @@ use super::{
     machine::{address_toward, likely_address, likely_ipv6_address},
 };
 
-/// What others dial to reach a store that listens at `bound`: the setting, or the address where it listens. If that is every
-/// interface, it is the address from which this machine speaks to its scheduler, where the other stores are as well; with a
-/// scheduler on the same machine, the one by which others most likely reach it. Without a network nobody else is there.
+/// Returns the address to advertise for a store that is bound to `bound`. The first of these that
+/// applies is used:
+///
+/// 1. `server.advertise-addr`, if set.
+/// 2. The listen address, unless it is a wildcard.
+/// 3. The source address of the route to the scheduler, since the other stores are likely on that
+///    network too.
+/// 4. The machine's primary address, e.g. if the scheduler is local.
+/// 5. The loopback address, if there is no network.
 pub async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
     if !config.server.advertise_addr.is_empty() {
         return advertised(&config.server.advertise_addr, bound);
@@ -19,10 +25,10 @@ pub async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
     }
     let mut far = Vec::new();
     for endpoint in &config.scheduler.endpoints {
-        // One that nobody can resolve is for whoever dials it to complain of.
+        // Ignore DNS errors here. They are reported when the store dials the endpoint.
         far.extend(tokio::net::lookup_host(endpoint).await.into_iter().flatten());
     }
-    // A socket for IPv6 takes both kinds of connections.
+    // An IPv6 socket accepts both IPv4 and IPv6 connections.
     let mut far = far.into_iter().filter(|far| bound.is_ipv6() || far.is_ipv4());
     let likely_ipv6 = || bound.is_ipv6().then(likely_ipv6_address).flatten();
     match far.find_map(address_toward).or_else(likely_address).or_else(likely_ipv6) {

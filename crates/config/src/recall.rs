@@ -1,7 +1,8 @@
-//! Settings that the data know: which API mode and engine they were created with, and how many stores and schedulers they are of. Nobody
-//! has to repeat them at the next start.
+//! Restores settings from the data directory: the API mode, the engine, and the number of stores
+//! and scheduler members. Users do not have to repeat them on restart.
 //!
-//! What somebody sets is not touched: if the data are of something else, the start refuses it with a reason.
+//! Explicit settings are never overridden. If one contradicts the data directory, startup fails
+//! with an explanation.
 
 use std::path::Path;
 
@@ -14,8 +15,8 @@ use runtime::real::RealFs;
 use super::{Config, EngineKind, Loaded, Origin};
 
 impl Loaded {
-    /// Takes over what the data in `node.data-dir` say of settings that nobody has set. Looks at a few small files; what can't
-    /// be read is for the start to complain of.
+    /// Fills in unset settings from the data in `node.data-dir`. This reads a few small files. Read
+    /// errors are ignored here and reported during startup.
     pub fn recall(&mut self) {
         if self.config.keeps_nothing() {
             return;
@@ -40,7 +41,7 @@ impl Loaded {
         let mut set = |name: &'static str, change: &dyn Fn(&mut Config)| {
             if matches!(self.origin(name), Origin::Default | Origin::Detected(_)) {
                 change(&mut self.config);
-                let how = format!("the data in {} have it", data.display());
+                let how = format!("from the data directory {}", data.display());
                 self.origins.insert(name, Origin::Detected(how));
             }
         };
@@ -88,7 +89,7 @@ mod tests {
             let origin = loaded.origin("storage.api").to_string();
             (storage.api, storage.engine, [node.schedulers, node.stores], origin)
         };
-        let known = "detected: the data in d have it".to_owned();
+        let known = "detected: from the data directory d".to_owned();
         assert_eq!(
             recalled(&[], &found),
             (ApiMode::V2, EngineKind::RocksDb, [2, 3], known.clone())

@@ -1,20 +1,22 @@
-//! The commented sample file: every setting with its documentation and default, switched off.
+//! Generates the sample configuration file, which lists every setting with its documentation and
+//! default.
 //!
-//! `##` begins documentation, `#` a setting to be switched on by removing the mark, as in TiKV's template.
+//! As in TiKV's template, `##` starts a documentation line and `#` starts a commented-out setting.
 
 use std::fmt::Write;
 
 use super::{Config, SECTIONS, SETTINGS};
 
-/// The text of the sample file. Loading it as it is, or with all settings switched on, gives the defaults.
+/// Returns the sample configuration file. Loading it yields the defaults, whether or not its
+/// settings are uncommented.
 pub fn sample() -> String {
     let defaults = Config::default();
     let mut text = String::from(
-        "## tinykv.toml: every setting with its default.\n\
+        "## tinykv.toml: all settings with their defaults. Uncomment a setting to change it.\n\
          ##\n\
-         ## Later sources win: this file, the environment (TINYKV_SECTION__KEY, as in\n\
-         ## TINYKV_SERVER__STATUS_ADDR), flags (--config section.key=value). `tinykv config show --origin`\n\
-         ## tells which one did. Sizes are powers of 1024: 96MB and 96MiB are the same.\n",
+         ## Environment variables (TINYKV_SECTION__KEY, e.g. TINYKV_SERVER__STATUS_ADDR) override this file,\n\
+         ## and flags (--config section.key=value) override both. `tinykv config show --origin` shows where\n\
+         ## each value comes from. Size units are powers of 1024, so 96MB equals 96MiB.\n",
     );
     for (field, section_doc) in SECTIONS {
         let section = field.replace('_', "-");
@@ -36,7 +38,7 @@ pub fn sample() -> String {
     text
 }
 
-/// The lines of a doc comment (each with its leading space) as comments of the file.
+/// Converts a doc comment to `##` comment lines. Each input line already starts with a space.
 fn comment(doc: &str) -> String {
     doc.lines().fold(String::new(), |mut text, line| {
         let _ = writeln!(text, "##{line}");

@@ -1,4 +1,5 @@
-//! The settings of placement as the scheduler has them, and their names for those who ask for them over HTTP.
+//! Converts placement settings between [`Config`], the scheduler's [`ScheduleConfig`], and the JSON
+//! of PD's HTTP config API.
 
 use std::collections::BTreeMap;
 
@@ -7,24 +8,24 @@ use serde_json::Value;
 
 use super::{Config, Input, ReplicationSettings, SETTINGS, ScheduleSettings, Setting, foreign};
 
-/// What settings of placement are about.
+/// A section of placement settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Section {
-    /// How much is done at once, and when.
+    /// Scheduling limits and timeouts.
     Schedule,
-    /// Where replicas are. How many there are is no such setting, but the cluster's.
+    /// Replica placement. This excludes `max-replicas`, which is stored in the cluster's metadata.
     Replication,
 }
 
 impl Section {
     const ALL: [Section; 2] = [Section::Schedule, Section::Replication];
 
-    /// The setting with that name, which has no section.
+    /// Looks up a setting by its key within this section.
     fn find(self, key: &str) -> Option<&'static Setting> {
         self.settings().find(|(name, _)| *name == key).map(|(_, setting)| setting)
     }
 
-    /// The settings, by their names without the section.
+    /// Returns the settings of this section, keyed by their names without the section prefix.
     fn settings(self) -> impl Iterator<Item = (&'static str, &'static Setting)> {
         let prefix = match self {
             Section::Schedule => "schedule.",
@@ -36,7 +37,8 @@ impl Section {
 }
 
 impl Config {
-    /// Puts the settings of placement into the scheduler's; what has no setting stays.
+    /// Copies the placement settings into `schedule`. Fields without a corresponding setting are
+    /// left unchanged.
     pub fn apply_placement(&self, schedule: &mut ScheduleConfig) {
         self.schedule.apply_to(schedule);
         let ReplicationSettings { location_labels, isolation_level, .. } = &self.replication;
@@ -44,7 +46,7 @@ impl Config {
         schedule.isolation_level = Some(isolation_level.clone()).filter(|level| !level.is_empty());
     }
 
-    /// The settings of placement that the scheduler has.
+    /// Returns the default configuration with the placement settings from `schedule`.
     fn with_placement(schedule: &ScheduleConfig) -> Config {
         let mut config = Config { schedule: ScheduleSettings::of(schedule), ..Config::default() };
         config.replication.location_labels.clone_from(&schedule.location_labels);
@@ -82,7 +84,7 @@ impl ScheduleSettings {
         };
     }
 
-    /// The settings that the scheduler has.
+    /// Extracts the `schedule` section from the scheduler's configuration.
     fn of(schedule: &ScheduleConfig) -> ScheduleSettings {
         ScheduleSettings {
             max_store_down_time: schedule.max_store_down_time,
@@ -98,7 +100,8 @@ impl ScheduleSettings {
     }
 }
 
-/// The settings of a running scheduler, by their names without the section. Lists are texts, as PD has them.
+/// Returns one section of a running scheduler's settings as JSON values, keyed without the section
+/// prefix. Lists become comma-separated strings, as in PD.
 pub fn placement_to_json(
     schedule: &ScheduleConfig,
     section: Section,
@@ -111,10 +114,11 @@ pub fn placement_to_json(
     section.settings().map(|(name, setting)| (name, shown(setting))).collect()
 }
 
-/// Changes settings of a running scheduler, all of `values` or none. Returns them as texts, to be remembered.
+/// Applies `values` to a running scheduler's settings, either all of them or none. Returns the new
+/// values as strings for the caller to persist.
 ///
 /// # Errors
-/// A clause that says which name is unknown, or which value is wrong and how.
+/// Returns a message that names the unknown setting or explains the invalid value.
 pub fn change_placement(
     schedule: &mut ScheduleConfig,
     section: Section,
@@ -136,69 +140,71 @@ pub fn change_placement(
     Ok(values.keys().filter_map(text).collect())
 }
 
-/// Changes settings again that were changed before the scheduler was started. One that this version does not know, or not
-/// so, is left out.
+/// Reapplies the persisted runtime changes when the scheduler starts. Skips settings that this
+/// version does not know or whose values it rejects.
 pub fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String, String>) {
     for section in Section::ALL {
         let known = texts.iter().filter(|(name, _)| section.find(name).is_some());
         let values = known.map(|(name, text)| (name.clone(), Value::String(text.clone())));
         let values: serde_json::Map<String, Value> = values.collect();
-        // Together, since some make no sense without others. If that fails, as many as there are.
+        // Apply the values together, because some depend on others. If that fails, apply them one
+        // by one.
         let mut attempts = vec![values.clone()];
         if change_placement(&mut schedule.clone(), section, &values).is_err() {
             attempts = values.into_iter().map(|pair| [pair].into_iter().collect()).collect();
         }
         for values in attempts {
             if let Err(error) = change_placement(schedule, section, &values) {
-                tracing::warn!(error, "a setting of placement is not as it was");
+                tracing::warn!(error, "cannot restore persisted placement setting");
             }
         }
     }
     for (name, value) in texts {
         if Section::ALL.iter().any(|section| section.find(name).is_some()) {
-            tracing::info!(name, value, "a setting of placement was changed before")
+            tracing::info!(name, value, "found persisted placement setting")
         } else {
-            tracing::warn!(name, value, "a setting of placement is not known any more")
+            tracing::warn!(name, value, "ignoring unknown persisted placement setting")
         }
     }
 }
 
 impl ReplicationSettings {
-    /// What a type can't say of the values.
+    /// Checks that the isolation level is one of the location labels.
     ///
     /// # Errors
-    /// The setting, and a clause about its value.
+    /// Returns the name of the invalid setting and a clause that describes the problem.
     pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
         let ReplicationSettings { location_labels, isolation_level, .. } = self;
         if isolation_level.is_empty() || location_labels.contains(isolation_level) {
             Ok(())
         } else {
-            Err(("replication.isolation-level", "is one of replication.location-labels, or empty"))
+            Err(("replication.isolation-level", "must be empty or one of replication.location-labels"))
         }
     }
 }
 
 impl ScheduleSettings {
-    /// What a type can't say of a value.
+    /// Checks that the values are in range.
     ///
     /// # Errors
-    /// The setting, and a clause about its value.
+    /// Returns the name of the invalid setting and a clause that describes the problem.
     pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
         if 0.0 < self.low_space_ratio && self.low_space_ratio <= 1.0 {
             Ok(())
         } else {
-            Err(("schedule.low-space-ratio", "is a share: more than 0, at most 1"))
+            Err(("schedule.low-space-ratio", "must be greater than 0 and at most 1"))
         }
     }
 }
 
-/// Numbers and truth values as text, which every setting reads.
+/// Converts a JSON value to an [`Input`]. Numbers become strings, which every setting type can
+/// parse.
 fn input(value: &Value) -> Input {
     match value {
         Value::String(text) => Input::Text(text.clone()),
         Value::Number(number) => Input::Text(number.to_string()),
         Value::Bool(value) => Input::Boolean(*value),
-        Value::Null | Value::Array(_) | Value::Object(_) => Input::Other("something else"),
+        Value::Null | Value::Array(_) | Value::Object(_) => Input::Other("null, an array or an object"),
     }
 }
 
@@ -212,7 +218,7 @@ mod tests {
         schedule: &mut ScheduleConfig,
         values: Value,
     ) -> Result<BTreeMap<String, String>, String> {
-        let values = values.as_object().expect("is an object");
+        let values = values.as_object().expect("values should be a JSON object");
         change_placement(schedule, Section::Schedule, values)
     }
 
@@ -233,7 +239,7 @@ mod tests {
         let mut schedule = ScheduleConfig::default();
         let values = json!({ "leader-schedule-limit": 8, "max-store-down-time": "5m",
             "low-space-ratio": 0.5, "enable-joint-consensus": "false" });
-        let texts = change(&mut schedule, values.clone()).expect("all of them exist");
+        let texts = change(&mut schedule, values.clone()).expect("all settings should be valid");
         let shown = placement_to_json(&schedule, Section::Schedule);
         assert_eq!(
             (&shown["leader-schedule-limit"], &shown["low-space-ratio"]),
@@ -247,11 +253,11 @@ mod tests {
         let before = schedule.clone();
         for (wrong, why) in [
             (json!({ "leader-schedule-limit": 1, "nonsense": 1 }), "nonsense not found"),
-            (json!({ "leader-schedule-limit": 1, "max-snapshot-count": -1 }), "not negative"),
-            (json!({ "low-space-ratio": 2 }), "is a share"),
-            (json!({ "low-space-ratio": [] }), "takes a number"),
+            (json!({ "leader-schedule-limit": 1, "max-snapshot-count": -1 }), "non-negative"),
+            (json!({ "low-space-ratio": 2 }), "at most 1"),
+            (json!({ "low-space-ratio": [] }), "must be a number"),
         ] {
-            let error = change(&mut schedule, wrong).expect_err("is wrong");
+            let error = change(&mut schedule, wrong).expect_err("invalid change should be rejected");
             assert!(error.contains(why), "{error}");
             assert_eq!(schedule, before);
         }
@@ -271,14 +277,14 @@ mod tests {
     fn locations_are_settings_with_pds_names_and_shapes() {
         let mut schedule = ScheduleConfig::default();
         let mut change = |values: Value| {
-            let values = values.as_object().expect("is an object");
+            let values = values.as_object().expect("values should be a JSON object");
             change_placement(&mut schedule, Section::Replication, values)
         };
-        let refused = change(json!({ "isolation-level": "zone" })).expect_err("is no label");
+        let refused = change(json!({ "isolation-level": "zone" })).expect_err("zone is not a location label");
         assert!(refused.contains("one of"), "{refused}");
-        assert!(change(json!({ "max-replicas": 3 })).is_err(), "that is the cluster's");
+        assert!(change(json!({ "max-replicas": 3 })).is_err(), "max-replicas is not a placement setting");
         let values = json!({ "location-labels": "zone,host", "isolation-level": "zone" });
-        let texts = change(values.clone()).expect("both make sense");
+        let texts = change(values.clone()).expect("both settings should be valid");
         let shown = json!(placement_to_json(&schedule, Section::Replication));
         assert_eq!(shown, values);
         let mut again = ScheduleConfig::default();

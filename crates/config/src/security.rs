@@ -1,4 +1,4 @@
-//! What the settings of `[security]` come to: certificates in use.
+//! Loads the TLS certificates named in the `[security]` section.
 
 use std::path::PathBuf;
 
@@ -9,18 +9,19 @@ use super::SecuritySettings;
 use crate::StartError;
 
 impl SecuritySettings {
-    /// Reads the certificates, if some are named. Clients may do without one of their own; the servers of a cluster refuse them.
+    /// Loads the certificates, if any are configured. A client may configure only a CA, but cluster
+    /// servers reject clients without a certificate.
     ///
     /// # Errors
-    /// They can't be used.
+    /// Returns an error if only some of the paths are set, or if a file is unreadable or invalid.
     pub fn open(&self) -> Result<Security, StartError> {
         self.open_with(Security::open)
     }
 
-    /// Like [`SecuritySettings::open`], but `open` reads the files.
+    /// Like [`SecuritySettings::open`], but loads the files with `open`.
     ///
     /// # Errors
-    /// The certificates cannot be used.
+    /// Returns an error if only some of the paths are set, or if `open` fails.
     pub fn open_with(
         &self,
         open: impl FnOnce(Files) -> Result<Security, tls::Error>,
@@ -32,7 +33,7 @@ impl SecuritySettings {
             (false, false, false) => return Ok(Security::default()),
             (true, true, true) | (true, false, false) => {}
             _ => {
-                let message = "of security.ca-path, cert-path and key-path one is missing";
+                let message = "incomplete TLS settings: one of security.ca-path, cert-path and key-path is missing";
                 return Err(StartError::new(Code::InvalidCertificate, message));
             }
         }

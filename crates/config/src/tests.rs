@@ -1,4 +1,5 @@
-//! Layers, origins, problems and spelling of the configuration, from text in to text out.
+//! End-to-end tests of configuration loading: precedence, origins, error messages and TiKV and PD
+//! compatibility.
 
 use types::Code;
 
@@ -15,7 +16,7 @@ fn errors_of(text: &str) -> String {
     report(&load(with_file(text)).unwrap_err().problems)
 }
 
-/// Code, place, message and remedy of each problem, as the command line shows them.
+/// Formats the code, location, message and remedy of each problem, one problem per line.
 fn report(problems: &[Problem]) -> String {
     let lines: Vec<String> = problems
         .iter()
@@ -264,7 +265,7 @@ fn names_and_values_of_any_release_are_taken() {
     ] {
         assert_eq!(load(with_file(text)).unwrap().config, load(with_file("")).unwrap().config);
     }
-    assert!(load(with_file("[server]\nof-a-later-release = 1\n")).is_err(), "or of nobody");
+    assert!(load(with_file("[server]\nof-a-later-release = 1\n")).is_err(), "unknown names in [server] should be rejected");
 }
 
 #[test]
@@ -289,7 +290,7 @@ fn zeros_that_tikv_and_pd_take_stop_no_start() {
     expected.raftstore.split_region_check_tick_interval = Duration::ZERO;
     assert_eq!(loaded.config, expected);
     let [warning] = &loaded.warnings[..] else { panic!("{:?}", loaded.warnings) };
-    assert!(warning.message.ends_with("can't be turned off"), "{warning}");
+    assert!(warning.message.ends_with("cannot be disabled"), "{warning}");
 }
 
 #[test]
@@ -307,7 +308,7 @@ fn limits_follow_from_those_that_are_set() {
     let old = load(with_file("[raftstore]\nregion-split-size = \"32MB\"\n")).unwrap();
     assert_eq!(old.config.coprocessor.region_max_size, ByteSize::mib(48));
     let origin = old.origin("coprocessor.region-max-size").to_string();
-    assert_eq!(origin, "detected: half as much again as coprocessor.region-split-size");
+    assert_eq!(origin, "detected: 1.5 times coprocessor.region-split-size");
     let slow = load(with_file("raftstore.raft-heartbeat-ticks = 10\n")).unwrap();
     assert_eq!(slow.config.raftstore.raft_election_timeout_ticks, 40);
 }
@@ -332,7 +333,7 @@ fn a_file_is_read_by_its_mark_and_another_encoding_is_called_one() {
         let problem = File::decode("f", &bytes).unwrap_err();
         assert_eq!(
             problem.to_string(),
-            format!("{place} is in an encoding that is not known here")
+            format!("{place} unsupported text encoding")
         );
         assert_eq!(problem.remedy(), "save the file as UTF-8");
     }
@@ -391,7 +392,7 @@ cert = \"a.pem\"
     );
     let names = "[security]\ncert-allowed-cn = [\"store\"]\ncacert-path = \"\"\n";
     let loaded = load(with_file(names)).unwrap();
-    assert_eq!(loaded.warnings.len(), 1, "without certificates there are no names");
+    assert_eq!(loaded.warnings.len(), 1, "cert-allowed-cn should only warn without TLS");
     let names = names.replace("\"\"", "\"ca.pem\"\ncert-path = \"c.pem\"\nkey-path = \"k.pem\"");
     insta::assert_snapshot!(errors_of(&names), @"TK1023: tinykv.toml:2:1 security.cert-allowed-cn lets some names in; here security.roles-path does / name a file with the line \"NAME\" = \"peer\" for each of them");
     let encrypted = "[security.encryption]\ndata-encryption-method = \"aes256-ctr\"\n";
@@ -455,12 +456,12 @@ fn an_advertised_wildcard_is_refused_and_a_listening_one_resolved() {
         load(sources("[server]\naddr = \"0.0.0.0:20160\"\n[scheduler]\naddr = \"[::]:0\"\n"))
             .unwrap();
     assert_eq!(loaded.config.scheduler.advertise_addr, "10.0.0.5:0");
-    assert_eq!(loaded.config.server.advertise_addr, "", "a store asks the way to its scheduler");
+    assert_eq!(loaded.config.server.advertise_addr, "", "a store should detect its address later");
     assert_eq!(
         loaded.origin("scheduler.advertise-addr").to_string(),
-        "detected: the address by which others most likely reach this machine"
+        "detected: the primary IP address of this machine"
     );
-    // Both listen beyond this machine, in plain text.
+    // Both servers listen on non-loopback addresses without TLS.
     assert_eq!(loaded.warnings.len(), 2);
     assert!(loaded.warnings.iter().all(|warning| warning.code == Code::PlainText));
 
@@ -486,7 +487,7 @@ fn lists_of_addresses_keep_the_brackets_of_ipv6() {
     }
     for wrong in ["[::1]", "::1:2379", "[::x]:2379"] {
         let errors = errors_of(&format!("scheduler.join = '{wrong}'"));
-        assert!(errors.contains(&format!("takes HOST:PORT, not \"{wrong}\"")), "{errors}");
+        assert!(errors.contains(&format!("must be HOST:PORT, got \"{wrong}\"")), "{errors}");
     }
 }
 
@@ -528,14 +529,14 @@ pd-heartbeat-tick-interval = \"1ms\"
     TK1022: tinykv.toml:9:1 memory.limit is 1MiB, less than 32MiB / `tinykv config sample` shows what each setting takes
     TK1022: tinykv.toml:11:1 raftstore.pd-heartbeat-tick-interval is shorter than 10ms / `tinykv config sample` shows what each setting takes
     "#);
-    // Only the listeners of this process clash.
+    // Only the listeners that this process runs can conflict.
     let alone = Sources {
         roles: Roles { scheduler: false, store: true },
         settings: vec!["server.addr=127.0.0.1:2379".to_owned()],
         ..Sources::new(Base::Server)
     };
     assert!(load(alone).is_ok());
-    // Free ports never clash.
+    // Listeners on port 0 never conflict.
     let free = "server.addr = \"127.0.0.1:0\"\nserver.status-addr = \"127.0.0.1:0\"\nscheduler.addr = \"127.0.0.1:0\"\n";
     assert!(load(with_file(free)).is_ok());
 }
@@ -563,7 +564,7 @@ fn the_memory_limit_follows_the_machine_of_a_server_only() {
     assert_eq!(server.config.memory.limit, ByteSize::gib(1));
     assert_eq!(
         server.origin("memory.limit").to_string(),
-        "detected: a quarter of 4GiB of the machine, within bounds"
+        "detected: a quarter of system memory (4GiB), clamped to between 128MiB and 8GiB"
     );
     assert_eq!(limit(Base::Server, Some(ByteSize::gib(64))).config.memory.limit, ByteSize::gib(8));
     assert_eq!(
@@ -582,7 +583,7 @@ fn the_course_s_programs_have_its_names_and_no_fixed_status_port() {
         ("pd-host", "127.0.0.1:0")
     );
     assert_eq!(config.log.level, LogLevel::Info);
-    // Members of one cluster may share the machine.
+    // With several members the host name is not used, because they may share a machine.
     for file in ["initial-cluster = [\"h:1\", \"h:2\"]", "join = [\"h:1\"]"] {
         let machine = Machine { hostname: Some("host".to_owned()), ..Machine::default() };
         let sources = with_file(&format!("[scheduler]\n{file}\n"));
@@ -628,7 +629,7 @@ fn names_are_unique_and_have_the_section_they_stand_in() {
         let (section, key) = name.split_once('.').unwrap();
         let field = section.replace('-', "_");
         assert!(SECTIONS.iter().any(|(known, _)| *known == field), "{name}");
-        // A part of a section of TiKV's has a point in its names.
+        // A key may contain dots, because TiKV has nested sections.
         assert!(!key.contains('_') && !key.split('.').any(str::is_empty), "{name}");
     }
     names.sort_unstable();
@@ -660,5 +661,5 @@ fn reads_have_threads_and_memory_on_every_machine() {
     let file = "[readpool.unified]\nmax-thread-count = 4\n[readpool.storage]\nhigh-concurrency = 4";
     let loaded = load(with_file(file)).unwrap();
     assert_eq!(loaded.config.readpool.max_thread_count, 4);
-    assert_eq!(loaded.warnings.len(), 1, "the other one is understood");
+    assert_eq!(loaded.warnings.len(), 1, "readpool.storage should only cause a warning");
 }

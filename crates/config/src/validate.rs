@@ -1,4 +1,5 @@
-//! What the types of single settings cannot say: addresses that others can dial, values that contradict each other.
+//! Validates a merged configuration: value ranges, dialable addresses, and consistency between
+//! settings.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -10,19 +11,21 @@ use super::{
 };
 use crate::Roles;
 
-/// More stores in one process are a mistake: each has threads and files of its own.
+/// The maximum number of stores per process. Each needs its own threads and files, so a larger
+/// value is almost certainly a mistake.
 const STORES_MAX: usize = 100;
 
-/// More members only make a scheduler slower: each change waits for most of them.
+/// The maximum number of scheduler members per process. More would only slow down writes, which
+/// wait for a quorum.
 const SCHEDULERS_MAX: usize = 7;
 
-/// The least memory with which caches and memtables of useful size are left.
+/// The smallest memory limit that leaves usefully sized caches and memtables.
 const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(32);
 
-/// More replicas of a region than anybody needs: each write waits for more than half of them.
+/// A generous upper bound on replicas per region. Every write waits for a majority of them.
 const REPLICAS_MAX: usize = 64;
 
-/// A finding about a setting; its place is that setting's origin.
+/// A validation error or warning that has not been linked to the setting's origin yet.
 pub(crate) struct Finding {
     setting: &'static str,
     code: Code,
@@ -44,7 +47,7 @@ impl Finding {
         match why {
             AddressError::Malformed(_) => Finding::invalid(setting, why),
             AddressError::Tls(_) => Finding::invalid(setting, why).with_remedy(
-                "name them: security.ca-path, cert-path and key-path; or write http://",
+                "set security.ca-path, cert-path and key-path, or use http://",
             ),
         }
     }
@@ -53,9 +56,9 @@ impl Finding {
         Finding { remedy: Some(remedy.into()), ..self }
     }
 
-    /// The problem, at the place where the setting's value came from.
+    /// Converts the finding to a [`Problem`] located at the setting's origin.
     pub(crate) fn at(self, origins: &BTreeMap<&'static str, Origin>) -> Problem {
-        debug_assert!(find(self.setting).is_some(), "{} is no setting", self.setting);
+        debug_assert!(find(self.setting).is_some(), "unknown setting {}", self.setting);
         Problem {
             code: self.code,
             origin: origins.get(self.setting).cloned(),
@@ -65,7 +68,7 @@ impl Finding {
     }
 }
 
-/// What makes a configuration unusable.
+/// Returns the errors that make the configuration unusable.
 pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Finding> {
     let mut found = Vec::new();
     listen_addresses(config, roles, &mut found);
@@ -86,13 +89,13 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         found.push(
             Finding::invalid(
                 "storage.engine",
-                format_args!("is {engine}, which this binary does not contain"),
+                format_args!("is {engine}, but this binary was built without that engine"),
             )
             .with_remedy(format!("build with `--features {engine}`, or choose another engine")),
         );
     }
     if config.memory.limit < MEMORY_LIMIT_MIN {
-        let message = format!("is {}, less than {MEMORY_LIMIT_MIN}", config.memory.limit);
+        let message = format!("must be at least {MEMORY_LIMIT_MIN}, got {}", config.memory.limit);
         found.push(Finding::invalid("memory.limit", message));
     }
     if let Err((setting, why)) = config.schedule.check() {
@@ -102,12 +105,12 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         found.push(Finding::invalid(setting, why));
     }
     if !(1..=REPLICAS_MAX).contains(&config.replication.max_replicas) {
-        let message = format!("is not between 1 and {REPLICAS_MAX}");
+        let message = format!("must be between 1 and {REPLICAS_MAX}");
         found.push(Finding::invalid("replication.max-replicas", message));
     }
     intervals(config, &mut found);
     if config.readpool.max_tasks_per_worker == 0 {
-        let what = "is 0: no long read could wait for a thread";
+        let what = "must be at least 1";
         found.push(Finding::invalid("readpool.unified.max-tasks-per-worker", what));
     }
     for (setting, count, max) in [
@@ -117,7 +120,7 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         if !(1..=max).contains(&count) {
             found.push(Finding::invalid(
                 setting,
-                format_args!("is {count}, which is not 1 to {max}"),
+                format_args!("must be between 1 and {max}, got {count}"),
             ));
         }
     }
@@ -141,9 +144,9 @@ fn intervals(config: &Config, found: &mut Vec<Finding>) {
         ("raftstore.raft-base-tick-interval", config.raftstore.raft_base_tick_interval),
         ("raftstore.raft-log-gc-tick-interval", config.raftstore.raft_log_gc_tick_interval),
     ] {
-        // Shorter would be a busy loop, not a timer.
+        // A shorter interval would amount to a busy loop.
         if interval < Duration::from_millis(10) {
-            found.push(Finding::invalid(setting, "is shorter than 10ms"));
+            found.push(Finding::invalid(setting, "must be at least 10ms"));
         }
     }
     for (setting, interval) in [
@@ -154,7 +157,7 @@ fn intervals(config: &Config, found: &mut Vec<Finding>) {
         ),
     ] {
         if !interval.is_zero() && interval < Duration::from_millis(10) {
-            found.push(Finding::invalid(setting, "is shorter than 10ms, and not 0s"));
+            found.push(Finding::invalid(setting, "must be 0s or at least 10ms"));
         }
     }
 }
@@ -165,7 +168,7 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
         (raftstore.raft_heartbeat_ticks, raftstore.raft_election_timeout_ticks);
     if heartbeat == 0 || election <= heartbeat || 1000 < election {
         let message =
-            format!("is {election}: more than the {heartbeat} of a heartbeat, up to 1000");
+            format!("must be greater than raft-heartbeat-ticks ({heartbeat}) and at most 1000, got {election}; raft-heartbeat-ticks must be at least 1");
         found.push(Finding::invalid("raftstore.raft-election-timeout-ticks", message));
     }
     let regions = &config.coprocessor;
@@ -178,12 +181,13 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
         ),
     ] {
         if split == 0 || max < split {
-            found.push(Finding::invalid(setting, "is 0, or more than a region may have"));
+            found.push(Finding::invalid(setting, "must be greater than 0 and must not exceed the corresponding region-max setting"));
         }
     }
 }
 
-/// A server needs all three files: it asks others for certificates, and shows its own.
+/// Checks that all three TLS files are set, or none. A server both verifies its peers' certificates
+/// and presents its own.
 fn security(config: &Config, found: &mut Vec<Finding>) {
     let security = &config.security;
     let files = [
@@ -194,23 +198,23 @@ fn security(config: &Config, found: &mut Vec<Finding>) {
     let is_set = |(_, path): &(&'static str, &PathBuf)| !path.as_os_str().is_empty();
     let Some((named, _)) = files.into_iter().find(is_set) else {
         if !security.roles_path.as_os_str().is_empty() {
-            let what = "gives roles to the names in certificates, and there are none";
+            let what = "requires TLS, but no certificates are configured";
             found.push(
                 Finding::invalid("security.roles-path", what)
-                    .with_remedy("security.ca-path, cert-path and key-path name the certificates"),
+                    .with_remedy("set security.ca-path, cert-path and key-path"),
             );
         }
         return;
     };
     for (missing, _) in files.into_iter().filter(|file| !is_set(file)) {
         found.push(
-            Finding::invalid(missing, format_args!("is empty, and {named} asks for TLS"))
-                .with_remedy("`tinykv cert --help` shows how the three files are made"),
+            Finding::invalid(missing, format_args!("is required because {named} is set"))
+                .with_remedy("run `tinykv cert --help` to see how to create the three files"),
         );
     }
 }
 
-/// Checks that the listen addresses are valid and do not clash.
+/// Checks that the listen addresses are valid and do not conflict.
 fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
     let mut listeners: Vec<(&'static str, Address)> = Vec::new();
     let mut listen = |setting: &'static str, text: &str, found: &mut Vec<Finding>| match text
@@ -225,8 +229,8 @@ fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
             });
             if let Some((other, _)) = clash {
                 found.push(
-                    Finding::invalid(setting, format_args!("is {text}, where {other} listens too"))
-                        .with_remedy("give each a port of its own; port 0 takes a free one"),
+                    Finding::invalid(setting, format_args!("({text}) conflicts with {other}"))
+                        .with_remedy("give each listener its own port, or use port 0 to pick a free one"),
                 );
             }
             listeners.push((setting, address));
@@ -277,12 +281,12 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
     let scheduler = &config.scheduler;
     if scheduler.endpoints.is_empty() {
         found.push(
-            Finding::invalid("scheduler.endpoints", "is empty; a store has to find its scheduler")
+            Finding::invalid("scheduler.endpoints", "is empty, but a store needs at least one scheduler address")
                 .with_remedy("scheduler.endpoints = [\"127.0.0.1:2379\"]"),
         );
     }
     if !scheduler.join.is_empty() && !scheduler.initial_cluster.is_empty() {
-        let what = "and scheduler.initial-cluster exclude each other: this one begins a cluster or joins one";
+        let what = "cannot be combined with scheduler.initial-cluster";
         found.push(Finding::invalid("scheduler.join", what));
     }
     for (setting, addresses) in [
@@ -294,7 +298,7 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
             match address.parse::<Address>() {
                 Err(why) => found.push(Finding::no_address(setting, &why)),
                 Ok(address) if address.port == 0 || address.is_wildcard() => {
-                    let what = format_args!("has {address}, which nobody can dial");
+                    let what = format_args!("contains {address}, which cannot be dialled");
                     found.push(Finding::invalid(setting, what));
                 }
                 Ok(_) => {}
@@ -303,7 +307,7 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
     }
 }
 
-/// What is allowed and should be known.
+/// Returns warnings about settings that are valid but risky.
 pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
     let mut found = Vec::new();
     let has_tls = !config.security.ca_path.as_os_str().is_empty();
@@ -317,9 +321,9 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
             found.push(Finding {
                 setting,
                 code: Code::PlainText,
-                message: format!("{text} takes plain text from everybody who reaches it"),
+                message: format!("{text} accepts unauthenticated plaintext connections"),
                 remedy: has_tls.then(|| {
-                    "leave security.accept-plain out once all nodes and clients use TLS".to_owned()
+                    "remove security.accept-plain once all nodes and clients use TLS".to_owned()
                 }),
             });
         }
@@ -328,7 +332,7 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
         found.push(Finding {
             setting: "storage.sync",
             code: Code::UnsyncedWrites,
-            message: "storage.sync = \"os\": a power cut loses acknowledged writes".to_owned(),
+            message: "storage.sync = \"os\": a power failure can lose acknowledged writes".to_owned(),
             remedy: None,
         });
     }

@@ -1,7 +1,7 @@
-//! The types that settings have: how each is read from a file, a flag or an environment variable, and written back.
+//! Parsing and formatting of setting values from files, flags and environment variables.
 //!
-//! Invariant: what [`SettingValue::to_toml`] writes, [`SettingValue::read`] reads as the same value. The sample file
-//! and `config show` stand on it.
+//! Invariant: [`SettingValue::read`] parses the output of [`SettingValue::to_toml`] back to the
+//! same value. The sample file and `config show` rely on this.
 
 use std::{collections::BTreeMap, fmt, net::Ipv6Addr, path::PathBuf, str::FromStr, time::Duration};
 
@@ -9,22 +9,23 @@ use types::{ApiMode, typed};
 
 use super::ByteSize;
 
-/// A value as a source gave it. Flags and the environment only know [`Input::Text`].
+/// An unparsed value from a configuration source. Flags and environment variables only produce
+/// [`Input::Text`].
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Input {
     /// A string.
     Text(String),
-    /// A whole number of the file.
+    /// A TOML integer.
     Integer(i64),
-    /// Another number of the file.
+    /// A TOML float.
     Float(f64),
-    /// A truth value of the file.
+    /// A TOML boolean.
     Boolean(bool),
-    /// A list of strings of the file.
+    /// A TOML array of strings.
     List(Vec<String>),
-    /// A table of the file, its values as text.
+    /// A TOML table with string values.
     Table(BTreeMap<String, String>),
-    /// A type that no setting takes, by its name.
+    /// A value that no setting accepts, with a description for the error message.
     Other(&'static str),
 }
 
@@ -32,9 +33,9 @@ impl Input {
     fn type_name(&self) -> &'static str {
         match self {
             Input::Text(_) => "a string",
-            Input::Integer(_) => "a whole number",
-            Input::Float(_) => "a fraction",
-            Input::Boolean(_) => "a truth value",
+            Input::Integer(_) => "an integer",
+            Input::Float(_) => "a floating-point number",
+            Input::Boolean(_) => "a boolean",
             Input::List(_) => "a list",
             Input::Table(_) => "a table",
             Input::Other(name) => name,
@@ -42,33 +43,35 @@ impl Input {
     }
 
     fn mismatch(&self, takes: &str) -> String {
-        format!("takes {takes}, not {}", self.type_name())
+        format!("must be {takes}, got {}", self.type_name())
     }
 }
 
-/// A type of a setting.
+/// A type that a setting can have.
 pub(crate) trait SettingValue: Sized {
-    /// What people may write, as the end of "takes ...".
+    /// Describes the accepted values, completing the phrase "must be ...". For table types it must
+    /// start with "a table", because `file.rs` matches on that prefix.
     const TAKES: &'static str;
 
-    /// Reads a value; the error is a clause that follows the setting's name.
+    /// Parses a value. The error is a clause that the caller appends to the setting's name.
     fn read(input: &Input) -> Result<Self, String>;
 
-    /// The value as the right side of a line of the file. Strings, integers, booleans and lists look the same in JSON.
+    /// Formats the value as TOML. The default uses JSON, which has the same syntax for strings,
+    /// integers, booleans and lists.
     fn to_toml(&self) -> String {
         self.to_json().to_string()
     }
 
-    /// The value as people read it in `config show`: without the file's quotes.
+    /// Formats the value without quotes, for `config show`.
     fn to_text(&self) -> String;
 
-    /// The value for programs.
+    /// Converts the value to JSON.
     fn to_json(&self) -> serde_json::Value {
         self.to_text().into()
     }
 }
 
-/// A string of TOML. JSON's escapes are a subset of TOML's basic strings.
+/// Quotes `text` as a TOML basic string. JSON's escape sequences are a subset of TOML's.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -104,15 +107,15 @@ impl SettingValue for PathBuf {
 }
 
 impl SettingValue for usize {
-    const TAKES: &'static str = "a whole number, not negative";
+    const TAKES: &'static str = "a non-negative integer";
 
     fn read(input: &Input) -> Result<usize, String> {
         match input {
             Input::Integer(n) => {
-                usize::try_from(*n).map_err(|_| format!("takes {}, not {n}", Self::TAKES))
+                usize::try_from(*n).map_err(|_| format!("must be {}, got {n}", Self::TAKES))
             }
             Input::Text(text) => {
-                text.trim().parse().map_err(|_| format!("takes {}, not \"{text}\"", Self::TAKES))
+                text.trim().parse().map_err(|_| format!("must be {}, got \"{text}\"", Self::TAKES))
             }
             other => Err(other.mismatch(Self::TAKES)),
         }
@@ -135,13 +138,13 @@ impl SettingValue for f64 {
             Input::Float(x) => Ok(*x),
             Input::Integer(n) => Ok(*n as f64),
             Input::Text(text) => {
-                text.trim().parse().map_err(|_| format!("takes {}, not \"{text}\"", Self::TAKES))
+                text.trim().parse().map_err(|_| format!("must be {}, got \"{text}\"", Self::TAKES))
             }
             other => Err(other.mismatch(Self::TAKES)),
         }
     }
 
-    /// With a point, which makes it a number of its type in TOML.
+    /// Always includes a decimal point, so that TOML parses the value as a float.
     fn to_toml(&self) -> String {
         format!("{self:?}")
     }
@@ -162,7 +165,7 @@ impl SettingValue for bool {
         match input {
             Input::Boolean(value) => Ok(*value),
             Input::Text(text) => {
-                text.trim().parse().map_err(|_| format!("takes {}, not \"{text}\"", Self::TAKES))
+                text.trim().parse().map_err(|_| format!("must be {}, got \"{text}\"", Self::TAKES))
             }
             other => Err(other.mismatch(Self::TAKES)),
         }
@@ -184,8 +187,8 @@ impl SettingValue for ByteSize {
         match input {
             Input::Integer(n) => u64::try_from(*n)
                 .map(ByteSize)
-                .map_err(|_| format!("takes {}, not {n}", Self::TAKES)),
-            Input::Text(text) => text.parse().map_err(|why| format!("is wrong: {why}")),
+                .map_err(|_| format!("must be {}, got {n}", Self::TAKES)),
+            Input::Text(text) => text.parse().map_err(|why| format!("is invalid: {why}")),
             other => Err(other.mismatch(Self::TAKES)),
         }
     }
@@ -200,13 +203,13 @@ impl SettingValue for Duration {
 
     fn read(input: &Input) -> Result<Duration, String> {
         match input {
-            Input::Text(text) => typed::duration(text).map_err(|why| format!("is wrong: {why}")),
-            // Seconds.
+            Input::Text(text) => typed::duration(text).map_err(|why| format!("is invalid: {why}")),
+            // A bare number is in seconds.
             Input::Integer(n) => {
-                typed::duration(&n.to_string()).map_err(|why| format!("is wrong: {why}"))
+                typed::duration(&n.to_string()).map_err(|why| format!("is invalid: {why}"))
             }
             Input::Float(x) => {
-                typed::duration(&x.to_string()).map_err(|why| format!("is wrong: {why}"))
+                typed::duration(&x.to_string()).map_err(|why| format!("is invalid: {why}"))
             }
             other => Err(other.mismatch(Self::TAKES)),
         }
@@ -217,8 +220,8 @@ impl SettingValue for Duration {
     }
 }
 
-/// The names or addresses in a string, which may also be written as in a file: `["a", "b"]`. The brackets of an IPv6 address
-/// belong to the item.
+/// Splits a string into names or addresses. Also accepts TOML array syntax such as `["a", "b"]`.
+/// The brackets around an IPv6 address remain part of the item.
 fn list_items(text: &str) -> Vec<String> {
     let mut items = Vec::new();
     for word in text.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)) {
@@ -238,7 +241,8 @@ fn list_items(text: &str) -> Vec<String> {
     items
 }
 
-/// The bracketed host at the start of `text`. A malformed host counts if a port follows it, so that the error quotes it intact.
+/// Returns the bracketed IPv6 host at the start of `text`. A malformed host is also returned if a
+/// port follows it, so that the error message quotes it in full.
 fn ipv6_host(text: &str) -> Option<&str> {
     let (host, rest) = text.strip_prefix('[')?.split_once(']')?;
     let is_host =
@@ -279,7 +283,7 @@ impl SettingValue for BTreeMap<String, String> {
                 .map(|pair| {
                     let (key, value) = pair
                         .split_once('=')
-                        .ok_or_else(|| format!("takes pairs KEY=VALUE, not \"{pair}\""))?;
+                        .ok_or_else(|| format!("must be a list of KEY=VALUE pairs, got \"{pair}\""))?;
                     Ok((key.trim().to_owned(), value.trim().to_owned()))
                 })
                 .collect(),
@@ -311,7 +315,7 @@ impl SettingValue for BTreeMap<String, String> {
     }
 }
 
-/// The mode's own words; the numbers 1 and 2 are TiKV's spelling.
+/// Accepts the mode names, as well as TiKV's `api-version` values 1 and 2.
 impl SettingValue for ApiMode {
     const TAKES: &'static str = "one of v1, v1ttl, v2";
 
@@ -321,7 +325,7 @@ impl SettingValue for ApiMode {
             Input::Integer(n) => n.to_string(),
             other => return Err(other.mismatch(Self::TAKES)),
         };
-        text.parse().map_err(|_| format!("takes {}, not \"{text}\"", Self::TAKES))
+        text.parse().map_err(|_| format!("must be {}, got \"{text}\"", Self::TAKES))
     }
 
     fn to_text(&self) -> String {
@@ -329,7 +333,7 @@ impl SettingValue for ApiMode {
     }
 }
 
-/// Defines a setting that takes one of a few words: the enum, its names, and how it is read.
+/// Defines an enum-valued setting type with its names, aliases and parser.
 macro_rules! choice {
     ($(#[$doc:meta])* $name:ident takes $takes:literal { $($(#[$variant_doc:meta])* $variant:ident = $word:literal $(| $also:literal)*,)* }) => {
         $(#[$doc])*
@@ -339,7 +343,7 @@ macro_rules! choice {
         }
 
         impl $name {
-            /// The word of the configuration.
+            /// Returns the value's name in the configuration.
             pub fn name(self) -> &'static str {
                 match self {
                     $($name::$variant => $word,)*
@@ -359,7 +363,7 @@ macro_rules! choice {
             fn from_str(text: &str) -> Result<$name, String> {
                 match text.trim().to_ascii_lowercase().as_str() {
                     $($word $(| $also)* => Ok($name::$variant),)*
-                    _ => Err(format!(concat!("takes ", $takes, ", not \"{}\""), text)),
+                    _ => Err(format!(concat!("must be ", $takes, ", got \"{}\""), text)),
                 }
             }
         }
@@ -382,51 +386,52 @@ macro_rules! choice {
 }
 
 choice! {
-    /// What keeps the bytes of a store.
+    /// The storage engine of a store.
     EngineKind takes "one of fjall, rocksdb, memory" {
-        /// Pure Rust, the default.
+        /// Fjall, an LSM-tree engine written in Rust. This is the default.
         Fjall = "fjall",
-        /// For heavy duty; needs the Cargo feature `rocksdb`.
+        /// RocksDB, for heavy workloads. Requires the `rocksdb` Cargo feature.
         RocksDb = "rocksdb",
-        /// Keeps nothing: the scheduler's state lies in memory too.
+        /// A non-persistent engine. The scheduler's state is then also held only in memory.
         Memory = "memory",
     }
 }
 
 choice! {
-    /// When a write is acknowledged.
+    /// When a store acknowledges a write.
     SyncMode takes "one of always, os" {
-        /// After the disk has confirmed it.
+        /// After the Raft log has been fsynced.
         Always = "always",
-        /// After the operating system has taken it: a power cut loses the last seconds.
+        /// After the write has reached the OS page cache. A power failure can lose recent writes.
         Os = "os",
     }
 }
 
 choice! {
-    /// Which log records are written. TiKV's and the course's spellings are read as well.
+    /// The minimum log level. The level names of TiKV and the TinyKV course are accepted as
+    /// aliases.
     LogLevel takes "one of trace, debug, info, warn, error, off" {
-        /// Everything.
+        /// The most verbose level.
         Trace = "trace",
-        /// What a developer wants.
+        /// Diagnostic detail for developers.
         Debug = "debug",
-        /// What an operator wants.
+        /// Normal operational events.
         Info = "info",
-        /// What needs attention.
+        /// Conditions that may need attention.
         Warn = "warn" | "warning",
-        /// What failed.
+        /// Failures.
         Error = "error" | "critical" | "fatal",
-        /// Nothing.
+        /// Disables logging.
         Off = "off",
     }
 }
 
 choice! {
-    /// How a log record looks.
+    /// The log output format.
     LogFormat takes "one of text, json, tikv" {
-        /// For people.
+        /// Human-readable text.
         Text = "text" | "console",
-        /// One object a line.
+        /// One JSON object per line.
         Json = "json",
         /// TiKV's unified log format, for tools that parse it.
         Tikv = "tikv",
