@@ -1,4 +1,5 @@
-//! Compiles `/proto` into Rust, without protoc: messages by prost, services by [`services`].
+//! Compiles the files in `/proto` to Rust without protoc. prost generates the messages, and
+//! [`services`] generates the servers and clients.
 
 use std::error::Error;
 use std::fs;
@@ -9,8 +10,8 @@ mod unused;
 
 const ROOT: &str = "../../proto";
 
-/// Large messages that are absent most of the time. Fields of these types are boxed, so that a
-/// request or a response that does without them stays small enough to move around.
+/// Large message types that are usually absent. Fields of these types are boxed, so that requests
+/// and responses stay small and cheap to move.
 const BOXED: [&str; 7] = [
     ".errorpb.Error",
     ".kvrpcpb.ExecDetails",
@@ -31,11 +32,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = prost_build::Config::new();
     config
         .bytes(["."])
-        .btree_map(["."]) // the same message has the same bytes, in every run
+        .btree_map(["."]) // ordered maps make the encoding deterministic
         .service_generator(Box::<services::Generator>::default());
 
     for file in &mut files.file {
-        // Section headings of the sources, which would end up in the doc of the next message.
+        // Drop section headings, which would otherwise end up in the next message's doc comment.
         for location in file.source_code_info.iter_mut().flat_map(|info| &mut info.location) {
             location.leading_detached_comments.clear();
         }
@@ -56,10 +57,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// `Label::LABEL_REPEATED` of descriptor.proto.
+/// The value of `Label::LABEL_REPEATED` in descriptor.proto.
 const REPEATED: i32 = 3;
 
-/// Every .proto file below the root, sorted.
+/// Returns the sorted paths of the `.proto` files in the subdirectories of `ROOT`.
 fn sources() -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let mut sources = Vec::new();
     for folder in fs::read_dir(ROOT)? {

@@ -1,19 +1,21 @@
-//! Servers and clients of the services. What all methods have in common is in `src/serve.rs` and `src/call.rs`, compiled
-//! once; a method adds its path, its types and a call, so that a hundred of them cost a build little.
+//! Generates the gRPC servers and clients. The logic shared by all methods is in `src/serve.rs` and
+//! `src/call.rs` and is compiled once. Each method adds only its path, its types and one call,
+//! which keeps the build fast with about a hundred methods.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use prost_build::{Method, Service, ServiceGenerator};
 
-/// Answers with a field, given with its number, that may be as large as a region.
+/// Responses with a bytes field that can be as large as a region, and that field's name and number.
 const LARGE: &[(&str, &str)] = &[
     (".coprocessor.Response", "data = 1"),
     (".kvrpcpb.GetResponse", "value = 3"),
     (".kvrpcpb.RawGetResponse", "value = 3"),
 ];
 
-/// Answers with a repeated field, given with its number, that may have as many bytes.
+/// Responses with a repeated field that can be as large as a region, and that field's name and
+/// number.
 const MANY: &[(&str, &str)] = &[
     (".kvrpcpb.BatchGetResponse", "pairs: 2"),
     (".kvrpcpb.RawBatchGetResponse", "pairs: 2"),
@@ -23,13 +25,13 @@ const MANY: &[(&str, &str)] = &[
     (".kvrpcpb.ScanResponse", "pairs: 2"),
 ];
 
-/// The request that servers get undecoded, as the `Batch` of `src/batch.rs`.
+/// The request type that servers receive undecoded, as the `Batch` type from `src/batch.rs`.
 const BATCH: &str = ".tikvpb.BatchCommandsRequest";
 
-/// Writes a module `x_server` and a module `x_client` for each service `X`.
+/// Generates the modules `x_server` and `x_client` for each service `X`.
 #[derive(Default)]
 pub(crate) struct Generator {
-    /// Messages whose encoding is written already, by their names on the wire.
+    /// The protobuf names of the messages whose `Wire` implementation was already generated.
     encoded: BTreeSet<String>,
     streamed: BTreeSet<String>,
 }
@@ -40,14 +42,14 @@ impl ServiceGenerator for Generator {
         for method in &service.methods {
             self.encodings(method, out);
         }
-        server(&service, &name, out).expect("a string takes everything");
-        client(&service, &name, out).expect("a string takes everything");
+        server(&service, &name, out).expect("writing to a String cannot fail");
+        client(&service, &name, out).expect("writing to a String cannot fail");
     }
 }
 
 impl Generator {
     fn encodings(&mut self, method: &Method, out: &mut String) {
-        // Where one side is a stream, tonic sends the other one's message as well.
+        // If either direction is a stream, tonic's codec handles the messages in both directions.
         let streaming = method.client_streaming || method.server_streaming;
         let sides = [
             (&method.input_proto_type, &method.input_type),
@@ -89,7 +91,8 @@ fn server(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     writeln!(out, "}});\n}}")
 }
 
-/// The function of `src/serve.rs` and `src/call.rs` that carries calls of this method.
+/// Returns the name of the function in `src/serve.rs` and `src/call.rs` that handles this kind of
+/// method.
 fn kind(method: &Method) -> &'static str {
     match (method.client_streaming, method.server_streaming) {
         (false, false) => "unary",
@@ -99,7 +102,7 @@ fn kind(method: &Method) -> &'static str {
     }
 }
 
-/// What a server's method takes and what it returns.
+/// Returns the request and response types of a server method.
 fn server_types(method: &Method) -> (String, String) {
     let request = match &*method.input_proto_type {
         BATCH => "crate::Batch".to_owned(),
@@ -138,12 +141,12 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     writeln!(out, "}}\n}}")
 }
 
-/// The path of a type, seen from a module inside of the package's.
+/// Adjusts a type path for use in a submodule of the package's module.
 fn inside(path: &str) -> String {
     format!("super::{path}")
 }
 
-/// `TinyKv` as `tiny_kv`.
+/// Converts a name such as `TinyKv` to `tiny_kv`.
 fn snake_case(name: &str) -> String {
     let mut snake = String::new();
     for (at, letter) in name.char_indices() {

@@ -1,16 +1,17 @@
-//! What of the protocol has no code: methods that nobody needs, and the messages of these alone.
+//! Excludes unused methods from code generation, along with the messages that only those methods
+//! use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost_types::{DescriptorProto, FileDescriptorSet, SourceCodeInfo};
 
-/// Numbers of fields of descriptor.proto, of which the paths of comments consist.
+/// Field numbers from descriptor.proto, which make up the source location paths of comments.
 const MESSAGES: i32 = 4;
 const SERVICES: i32 = 6;
 const METHODS: i32 = 2;
 
-/// Methods that no server of ours serves and no client of ours calls. A server that is asked for one answers UNIMPLEMENTED,
-/// as for every path that it does not know. To serve one, take its name out of here.
+/// Methods that tinykv neither serves nor calls. Servers respond to them with UNIMPLEMENTED, as for
+/// any unknown path. To implement one, remove it from this list.
 const UNUSED: &[&str] = &[
     "keyspacepb.Keyspace/LookupKeyspace",
     "keyspacepb.Keyspace/WatchKeyspaces",
@@ -57,7 +58,7 @@ const UNUSED: &[&str] = &[
     "tikvpb.Tikv/GetTiFlashSystemTable",
 ];
 
-/// Takes the methods of [`UNUSED`] out of `files`, and the messages that only they have.
+/// Removes the [`UNUSED`] methods from `files`, along with the messages that only they use.
 pub(crate) fn remove(files: &mut FileDescriptorSet) {
     let (mut removed, mut kept) = (Vec::new(), Vec::new());
     let mut parts = Parts::default();
@@ -88,7 +89,8 @@ pub(crate) fn remove(files: &mut FileDescriptorSet) {
     }
 }
 
-/// Keeps those of `items` that `is_kept` says. Comments are found by the numbers of what they belong to, which follow `path`.
+/// Retains the items for which `is_kept` returns true. A comment refers to its item by the index
+/// that follows `path`, so this also renumbers the comments and drops those of removed items.
 fn retain<T>(
     items: &mut Vec<T>,
     path: &[i32],
@@ -115,7 +117,7 @@ fn retain<T>(
     });
 }
 
-/// For each message, the types that it has no code without.
+/// Maps each message to the types that its generated code depends on.
 #[derive(Default)]
 struct Parts(BTreeMap<String, Vec<String>>);
 
@@ -124,7 +126,7 @@ impl Parts {
         let name = format!("{parent}.{}", message.name());
         let mut parts: Vec<_> =
             message.field.iter().map(|field| field.type_name().to_owned()).collect();
-        // Messages inside of a message come and go with it.
+        // A nested message and its parent are kept or removed together.
         parts.push(parent.to_owned());
         for nested in &message.nested_type {
             parts.push(format!("{name}.{}", nested.name()));
@@ -133,7 +135,7 @@ impl Parts {
         self.0.insert(name, parts);
     }
 
-    /// All messages in `types`, and in these in turn.
+    /// Returns the messages in `types` and their transitive dependencies.
     fn of(&self, mut types: Vec<String>) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
         while let Some(name) = types.pop() {

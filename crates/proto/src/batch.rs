@@ -1,7 +1,8 @@
-//! A message of BatchCommands as a server gets it: undecoded, to be taken in parts of bounded memory.
+//! Incremental decoding of BatchCommands requests, in parts with bounded memory use.
 //!
-//! Clients put whatever waits into one message, and refusing a message ends the stream for all of their callers. So no
-//! message is refused for the number of its commands or keys. Nearly all messages are a single part.
+//! Clients pack all pending commands into one message, and rejecting that message would close the
+//! stream for all of their callers. A message is therefore never rejected for having too many
+//! commands or keys. It is decoded in several parts instead. Nearly all messages fit in one part.
 
 use bytes::{Buf as _, Bytes};
 use prost::{
@@ -18,56 +19,58 @@ use crate::{
     wire,
 };
 
-/// Field numbers of a `BatchCommandsRequest`.
+/// Field numbers in `BatchCommandsRequest`.
 const REQUESTS: u32 = 1;
 const REQUEST_IDS: u32 = 2;
 
-/// So many fields take as much memory as an empty command.
+/// The memory of an empty decoded command, expressed as a number of fields.
 const FIELDS_OF_COMMAND: usize = 8;
 
-/// Smaller messages are always a single part.
+/// Messages smaller than this are always decoded as a single part.
 const PARTED_BYTES_MIN: usize = 16 << 10;
 
 /// An undecoded `BatchCommandsRequest`.
 #[derive(Debug)]
 pub struct Batch {
-    /// The message from its next command on.
+    /// The rest of the message, starting at the next command.
     commands: Bytes,
-    /// The next ids, and the message behind them. `None`: no id was taken yet.
+    /// The unread ids of the current `request_ids` field, and the rest of the message after that
+    /// field. `None` until the first id is read.
     ids: Option<(Bytes, Bytes)>,
 }
 
-/// Some commands of a [`Batch`].
+/// A decoded part of a [`Batch`].
 #[derive(Debug, PartialEq)]
 pub enum Part {
-    /// Commands with their ids.
+    /// Commands and their request ids.
     Commands(BatchCommandsRequest),
-    /// One command that is too large to be decoded.
+    /// A single command that has too many fields to decode.
     Refused {
-        /// Its id.
+        /// The command's request id.
         id: u64,
-        /// An empty command of the same kind.
+        /// An empty command of the same type, which determines the type of the response.
         request: Box<Request>,
-        /// What to tell the client.
+        /// The error message for the client.
         reason: String,
     },
 }
 
 impl Batch {
-    /// Decodes everything at once, for a server that trusts its clients.
+    /// Decodes the entire batch without a memory bound. Use it only with trusted clients.
     ///
     /// # Errors
-    /// INTERNAL: the message is damaged.
+    /// Returns INTERNAL if the message is malformed.
     pub fn decode(self) -> Result<BatchCommandsRequest, Status> {
         BatchCommandsRequest::parse(self.commands)
     }
 
-    /// Whether all commands were taken.
+    /// Returns true if all commands have been taken.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
-    /// The room that the next part needs at most. `None`: it has only small commands, and not very many.
+    /// Returns an upper bound on the quota needed to decode the next part, or `None` if the part
+    /// has only a moderate number of small commands.
     pub(crate) fn need_of_part(&self) -> Option<Need> {
         let is_whole = self.commands.len() < PARTED_BYTES_MIN;
         let (mut weight, mut medium) = (0, 0);
@@ -85,10 +88,11 @@ impl Batch {
         Need::to_decode(weight.min(FIELDS_MAX), medium)
     }
 
-    /// Decodes the next commands: as many as take the memory of the largest unary request.
+    /// Decodes the next commands, using at most as much memory as the largest allowed unary
+    /// request.
     ///
     /// # Errors
-    /// INTERNAL: the message is damaged.
+    /// Returns INTERNAL if the message is malformed.
     pub fn take_part(&mut self) -> Result<Part, Status> {
         if self.ids.is_none() && self.commands.len() < PARTED_BYTES_MIN {
             let whole = std::mem::take(&mut self.commands);
@@ -103,7 +107,7 @@ impl Batch {
             if FIELDS_MAX < weight && !part.requests.is_empty() {
                 return Ok(Part::Commands(part));
             }
-            // A command without an id can't be answered.
+            // Drop commands without a request id, since a response could not refer to them.
             let Some(id) = take_id(ids, more_ids)? else { break };
             self.commands.advance(self.commands.len() - rest.len());
             if FIELDS_MAX < fields {
@@ -134,24 +138,27 @@ impl Wire for Batch {
     }
 }
 
-/// The fields of the command in `request`. The decoder merges a command that is there twice, so each one counts.
+/// Counts the fields of the command in `request`. The decoder merges repeated occurrences of a
+/// command, so all occurrences are counted.
 fn fields_of(request: &[u8]) -> usize {
     Fields(request).map(|(_, command)| count::fields(command)).sum()
 }
 
-/// Advances `message` past its next field `number`, and returns the content of that.
+/// Advances `message` past the next field with the given `number`, and returns that field's
+/// content.
 fn take_field(message: &mut Bytes, number: u32) -> Result<Option<Bytes>, Status> {
     let mut fields = Fields(message);
     let found = fields.find(|field| field.0 == number).map(|field| message.slice_ref(field.1));
     let left = fields.0.len();
     if found.is_none() && 0 < left {
-        return Err(Status::internal("the batch has a damaged field"));
+        return Err(Status::internal("malformed field in BatchCommands request"));
     }
     message.advance(message.len() - left);
     Ok(found)
 }
 
-/// Takes the next of `ids`, which are refilled from `message`. Ids may be packed or have a field each.
+/// Takes the next id from `ids`, refilling it from `message` when it is empty. Handles both packed
+/// and unpacked ids.
 fn take_id(ids: &mut Bytes, message: &mut Bytes) -> Result<Option<u64>, Status> {
     while ids.is_empty() {
         let Some(more) = take_field(message, REQUEST_IDS)? else { return Ok(None) };
@@ -160,7 +167,7 @@ fn take_id(ids: &mut Bytes, message: &mut Bytes) -> Result<Option<u64>, Status> 
     decode_varint(ids).map(Some).map_err(damaged)
 }
 
-/// A command of the same kind as `request`, without content.
+/// Returns an empty command of the same type as `request`.
 fn emptied(request: &[u8]) -> Result<Request, Status> {
     let mut empty = Vec::new();
     if let Some((kind, _)) = Fields(request).last() {
@@ -237,7 +244,7 @@ mod tests {
     fn ids_may_stand_anywhere_and_damage_is_an_error() {
         let commands =
             BatchCommandsRequest { requests: vec![get(PARTED_BYTES_MIN); 3], ..Default::default() };
-        // One id is unpacked, one is packed, and the third is missing.
+        // The first id is unpacked, the second is packed, and the third is missing.
         let message = [&[16, 5][..], &commands.encode_to_vec(), &[18, 1, 6]].concat();
         let expected = Part::Commands(batch(5, vec![get(PARTED_BYTES_MIN); 2]));
         assert!(parts(message.clone()).unwrap() == [expected]);

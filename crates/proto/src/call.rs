@@ -1,5 +1,5 @@
-//! The clients' side of all methods: from a message to an HTTP request, and back. Unary calls have a way of their own,
-//! as in [`crate::serve`]; streams are tonic's.
+//! The client side of all gRPC methods: encodes requests as HTTP and decodes the responses. Unary
+//! calls use a custom fast path, as in [`crate::serve`]. Streaming calls use tonic.
 
 pub(crate) use tonic::{IntoRequest, IntoStreamingRequest, Response, Status, Streaming};
 
@@ -20,7 +20,7 @@ use crate::{
     unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
 };
 
-/// What carries calls: a channel of tonic's, or something around one.
+/// The transport for calls: a tonic channel or a wrapper around one.
 pub trait Transport:
     GrpcService<
         tonic::body::Body,
@@ -37,7 +37,7 @@ where
 {
 }
 
-/// A client of any service. The generated ones are one of these, with a method for each path.
+/// A gRPC client for any service. Each generated client wraps one and adds a method per RPC.
 #[derive(Clone, Debug)]
 pub struct Caller<T> {
     transport: T,
@@ -45,12 +45,12 @@ pub struct Caller<T> {
 }
 
 impl<T> Caller<T> {
-    /// Calls go over `transport`.
+    /// Creates a client that sends calls over `transport`.
     pub fn new(transport: T) -> Caller<T> {
         Caller { transport, max_decoding_message_size: None }
     }
 
-    /// Limits what is received; 4 MiB without it.
+    /// Sets the maximum response size. The default is 4 MiB.
     #[must_use]
     pub fn max_decoding_message_size(self, limit: usize) -> Caller<T> {
         Caller { max_decoding_message_size: Some(limit), ..self }
@@ -58,10 +58,11 @@ impl<T> Caller<T> {
 }
 
 impl<T: Transport> Caller<T> {
-    /// A unary call with a message that is encoded already ([`crate::frame`]). `path` is `/package.Service/Method`.
+    /// Makes a unary call with a request that is already encoded (see [`crate::frame`]). `path` has
+    /// the form `/package.Service/Method`.
     ///
     /// # Errors
-    /// What the server answered, or why there is no answer.
+    /// Returns the server's error status, or a status that describes the transport failure.
     pub async fn call(&mut self, path: &'static str, frame: Bytes) -> Result<Bytes, Status> {
         let (metadata, extensions) = (MetadataMap::new(), tonic::Extensions::default());
         self.exchange(path, metadata, extensions, frame).await.map(|(_, answer)| answer)
@@ -79,7 +80,7 @@ impl<T: Transport> Caller<T> {
         Ok(Response::from_parts(metadata, A::parse(answer)?, Default::default()))
     }
 
-    /// One message there, one back.
+    /// Sends one encoded request and returns the encoded response.
     async fn exchange(
         &mut self,
         path: &'static str,
@@ -100,7 +101,7 @@ impl<T: Transport> Caller<T> {
 
         let answer = self.transport.call(request).await;
         let (head, body) = answer.map_err(|error| Status::from_error(error.into()))?.into_parts();
-        // An answer without a message has its status in its head.
+        // A trailers-only response carries its status in the headers.
         if let Some(status) = Status::from_header_map(&head.headers)
             && status.code() != Code::Ok
         {
@@ -147,7 +148,7 @@ impl<T: Transport> Caller<T> {
         self.streams().await?.server_streaming(request, path, SizedCodec::default()).await
     }
 
-    /// tonic's client, ready for a stream.
+    /// Returns a tonic client that is ready to start a streaming call.
     async fn streams(&mut self) -> Result<Grpc<T>, Status> {
         let mut grpc = Grpc::new(self.transport.clone());
         if let Some(limit) = self.max_decoding_message_size {
@@ -166,7 +167,7 @@ fn not_ready(error: impl Into<StdError>) -> Status {
     Status::unknown(format!("Service was not ready: {}", error.into()))
 }
 
-/// What an answer means that something other than a gRPC server gave.
+/// Maps the HTTP status of a response without `grpc-status`, e.g. from a proxy, to a gRPC status.
 fn no_grpc(status: StatusCode) -> Status {
     let code = match status {
         StatusCode::BAD_REQUEST => Code::Internal,
@@ -182,7 +183,7 @@ fn no_grpc(status: StatusCode) -> Status {
     Status::new(code, format!("grpc-status header missing, mapped from HTTP status code {status}"))
 }
 
-/// The client of a service; its methods follow.
+/// Defines the client type of a service. The build script generates its RPC methods.
 macro_rules! client {
     ($client:ident) => {
         #[derive(Clone, Debug)]
@@ -193,7 +194,7 @@ macro_rules! client {
                 Self(crate::call::Caller::new(transport))
             }
 
-            /// Limits what is received; 4 MiB without it.
+            /// Sets the maximum response size. The default is 4 MiB.
             #[must_use]
             pub fn max_decoding_message_size(self, limit: usize) -> Self {
                 Self(self.0.max_decoding_message_size(limit))

@@ -1,4 +1,4 @@
-//! How the messages of streams become the frames of gRPC.
+//! The tonic codec for streaming calls.
 
 use std::marker::PhantomData;
 
@@ -10,7 +10,7 @@ use tonic::{
 
 use crate::{Streamed, Wire};
 
-/// The codec of streams: messages `T` go out, messages `U` come in.
+/// A codec that encodes outgoing messages of type `T` and decodes incoming messages of type `U`.
 #[derive(Clone, Debug)]
 pub struct SizedCodec<T, U>(PhantomData<(T, U)>);
 
@@ -50,7 +50,7 @@ impl<T, U: Wire> Decoder for SizedCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // Not a copy: the message is split off the buffer.
+        // This splits the message off the buffer without copying it.
         U::parse_request(buffer.copy_to_bytes(buffer.remaining())).map(Some)
     }
 }

@@ -1,16 +1,18 @@
-//! How many fields a request has, seen before it is read: in memory an empty command takes three hundred times what it takes on
-//! the wire.
+//! Counts the fields of a request before it is decoded, to bound its memory use. An empty command
+//! takes about 300 times more memory when decoded than on the wire.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
 
-/// The fields of smaller requests are not counted.
+/// Fields are not counted for requests smaller than this.
 pub(crate) const BYTES_MIN: usize = 256;
 
-/// Fields of one request, lists included. At some hundred bytes each they take 30 MiB.
+/// The maximum number of fields in a request, counting each element of a repeated field. At a
+/// little over 100 bytes per field, this is about 30 MiB.
 pub(crate) const FIELDS_MAX: usize = 256 << 10;
 
-/// The fields of an undecoded message: their numbers and their content. The iterator stops in front of a damaged field.
+/// Iterates over the top-level fields of an encoded message, yielding each field's number and
+/// content. Stops at the first malformed field without consuming it.
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
@@ -36,12 +38,13 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// The fields of a message.
+/// Returns the number of top-level fields in an encoded message.
 pub(crate) fn fields(message: &[u8]) -> usize {
     Fields(message).count()
 }
 
-/// Refuses a request that would take much more memory than it has bytes. Returns its fields; 0 for a small one.
+/// Rejects a request with more than [`FIELDS_MAX`] fields. Otherwise returns the number of fields,
+/// or 0 if the request is too small to count.
 pub(crate) fn check(message: &[u8]) -> Result<usize, Status> {
     if message.len() < BYTES_MIN {
         return Ok(0);
@@ -52,10 +55,10 @@ pub(crate) fn check(message: &[u8]) -> Result<usize, Status> {
     }
 }
 
-/// Why a request with so many fields is refused.
+/// Returns the error message for a request with too many fields.
 pub(crate) fn too_many(fields: usize) -> String {
     format!(
-        "the request has {fields} fields, at most {FIELDS_MAX} are allowed: ask for less at once"
+        "request has {fields} fields, which exceeds the limit of {FIELDS_MAX}; split it into smaller requests"
     )
 }
 
@@ -82,7 +85,7 @@ mod tests {
         for cut in 0..message.len() {
             assert!(fields(&message[..cut]) < 11);
         }
-        // The decoder passes over an unknown group, so the count must not end there.
+        // The decoder skips unknown groups, so counting must continue past one too.
         assert_eq!(fields(&[&[0x7b, 8, 1, 0x7c][..], &message].concat()), 12);
     }
 

@@ -1,14 +1,16 @@
-//! Large requests on their way in. A server has only so much memory for all of them: a message that finds no room is not read, and
-//! HTTP/2 holds its sender up.
+//! Memory admission control for incoming requests. A large message is not read until it has a
+//! permit from the server's request quota. Until then, HTTP/2 flow control blocks the sender.
 //!
-//! Room is asked for once the length of a message is known, and kept until the message was dealt with. One that has room and does
-//! not come would keep others waiting: its call ends.
+//! The permit is requested once the length prefix has arrived, and is held until the request has
+//! been handled. If a message has a permit but its data stalls, the call fails, because it would
+//! block other requests.
 //!
-//! A message of many small fields takes far more memory decoded than on the wire, so it waits a second time before it is decoded.
-//! So does a message of medium size, which is received without room: thousands of them may be under way at once.
+//! A message with many small fields takes far more memory when decoded than on the wire, so it
+//! needs a second permit before it is decoded. Medium-sized messages need that permit too: they are
+//! received without one, and thousands of them may be in flight.
 //!
-//! A stream that waits is not read any further. Nothing holds back unary calls in that way, so they are refused when too many
-//! wait already ([`Backlog`]).
+//! A waiting stream is not read any further, which applies backpressure. Unary calls have no such
+//! backpressure, so they are rejected when too many are already waiting (see [`Backlog`]).
 
 use std::{
     any::Any,
@@ -30,40 +32,45 @@ use tonic::{Status, codegen::StdError};
 
 use crate::{Batch, wire::PREFIX_BYTES};
 
-/// Messages of no more bytes are received without room: windows of HTTP/2 hold as much.
+/// Messages up to this size are received without a permit, because the HTTP/2 window buffers that
+/// much anyway.
 const SMALL: usize = 64 << 10;
 
-/// A message with more fields is large, whatever its bytes.
+/// A message with more fields than this is treated as large, regardless of its size.
 const FEW_FIELDS: usize = 4096;
 
-/// About the memory of a call without its message. Requests that take no more than this again are not counted.
+/// The approximate memory of a call, excluding its message. A decoded request up to this size needs
+/// no permit.
 const CALL_BYTES: usize = 8 << 10;
 
-/// How long a message that has room may stand still.
+/// How long a message that holds a permit may go without receiving data.
 const STILL_MAX: Duration = Duration::from_secs(10);
 
-/// Room for one message, until this is dropped.
+/// A memory reservation for one message, released on drop.
 pub type Room = Box<dyn Any + Send + Sync>;
 
-/// The wait for a [`Room`].
+/// A future that resolves to a [`Permit`].
 pub type Finding = Pin<Box<dyn Future<Output = Room> + Send>>;
 
-/// What a message needs room for.
+/// The memory that a message requests from the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// To be received.
+    /// Memory to receive a message of this many bytes.
     Bytes(usize),
-    /// To be decoded. The message holds the room for its bytes meanwhile, so the two must not share a bound.
+    /// Memory to decode a message with this many fields. The message already holds its `Bytes`
+    /// permit, so the two must come from separate quotas to avoid a deadlock.
     Fields(usize),
-    /// The same for requests of medium size, which take so many bytes decoded.
+    /// Memory to decode medium-sized requests that take this many bytes in total when decoded.
     Medium(usize),
 }
 
 impl Need {
-    /// What a field of a request takes beside its bytes: decoded, in stored form, and as a change.
+    /// The memory overhead per request field, covering its decoded form, its stored form and the
+    /// resulting modification.
     pub const FIELD_BYTES: usize = 256;
 
-    /// The need of a message with so many `fields`, whose requests have `medium` as the sum of their [`medium_bytes`].
+    /// Returns the demand for decoding a message with `fields` fields, if it needs a permit.
+    /// `medium` is the sum of [`medium_bytes`] over its requests.
     pub(crate) fn to_decode(fields: usize, medium: usize) -> Option<Need> {
         match FEW_FIELDS < fields {
             true => Some(Need::Fields(fields)),
@@ -72,18 +79,19 @@ impl Need {
     }
 }
 
-/// The memory of a decoded request beyond the room that it was received with; 0 if that is too little to be counted.
+/// Returns the memory of a decoded request that its receive permit does not cover, or 0 if that is
+/// negligible.
 pub(crate) fn medium_bytes(length: usize, fields: usize) -> usize {
     let bytes = fields * Need::FIELD_BYTES + uncounted(length);
     if CALL_BYTES < bytes { bytes } else { 0 }
 }
 
-/// The bytes of a received message that no room covers.
+/// Returns the number of bytes of a message that were received without a permit.
 fn uncounted(length: usize) -> usize {
     if length <= SMALL { length } else { 0 }
 }
 
-/// Bounds the memory of unary calls that wait for room. Clones share the bound.
+/// Bounds the memory of unary calls that are waiting for a permit. Clones share the same bound.
 #[derive(Clone, Debug)]
 pub struct Backlog {
     free: Arc<Semaphore>,
@@ -91,13 +99,15 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// A bound of `bytes_max`. HTTP/2 takes in `window` bytes of a message that nobody reads.
+    /// Creates a backlog of at most `bytes_max` bytes. `window` is the HTTP/2 stream window, i.e.
+    /// how much of an unread message is buffered.
     pub fn new(bytes_max: usize, window: usize) -> Backlog {
         Backlog { free: Arc::new(Semaphore::new(bytes_max.min(Semaphore::MAX_PERMITS))), window }
     }
 }
 
-/// Waits for the room of a message of `length` bytes, unless it would have to wait in a `backlog` that is full.
+/// Waits for the permit for a message of `length` bytes. Fails if the permit is not available
+/// immediately and `backlog` is full.
 async fn wait(
     mut finding: Finding,
     length: usize,
@@ -112,10 +122,11 @@ async fn wait(
     Ok(finding.await)
 }
 
-/// A [`wait`] that is under way.
+/// A boxed [`wait`] future.
 type Waiting = Pin<Box<dyn Future<Output = Result<Room, Status>> + Send>>;
 
-/// Finds room for messages. Clones are the same; the default counts nothing.
+/// Acquires memory permits for incoming messages. Clones share the same quota. The default imposes
+/// no limit.
 #[derive(Clone, Default)]
 pub struct Entering {
     find: Option<Arc<dyn Fn(Need) -> Finding + Send + Sync>>,
@@ -123,7 +134,7 @@ pub struct Entering {
 }
 
 impl Entering {
-    /// Has each message that is not small wait for the room that `find` returns.
+    /// Creates a quota that makes all but small messages wait for a permit from `acquire`.
     pub fn counted<F>(
         backlog: Backlog,
         find: impl Fn(Need) -> F + Send + Sync + 'static,
@@ -134,7 +145,7 @@ impl Entering {
         Entering { find: Some(Arc::new(move |need| Box::pin(find(need)))), backlog: Some(backlog) }
     }
 
-    /// Room to decode the message of a unary call. `None`: it needs none.
+    /// Returns a future for the permit to decode a unary request, or `None` if no permit is needed.
     pub(crate) fn to_decode(&self, length: usize, fields: usize) -> Option<Waiting> {
         let need = Need::to_decode(fields, medium_bytes(length, fields))?;
         self.wait_for(need, uncounted(length))
@@ -144,13 +155,15 @@ impl Entering {
         Some(Box::pin(wait(self.find.as_ref()?(need), length, self.backlog.clone())))
     }
 
-    /// The request of a call with a stream of messages, which finds [`Rooms`] among its extensions.
+    /// Wraps the body of a streaming call to enforce the quota, and adds [`StreamPermits`] to the
+    /// request's extensions.
     pub(crate) fn stream<B>(
         mut self,
         mut request: http::Request<B>,
         limit: usize,
     ) -> http::Request<StreamGate<B>> {
-        // A refusal would end the stream for all of its callers.
+        // Streams bypass the backlog, because a rejection would close the stream for all callers
+        // that share it.
         self.backlog = None;
         let rooms = Rooms { entering: self.clone(), last: Arc::default() };
         if self.find.is_some() {
@@ -166,21 +179,23 @@ impl fmt::Debug for Entering {
     }
 }
 
-/// Room for the messages of a stream.
+/// Gives a stream handler access to the permits for its messages.
 #[derive(Clone, Default)]
 pub struct Rooms {
     entering: Entering,
-    /// That of the bytes of the message that the stream has given last.
+    /// The receive permit of the last message that the stream yielded.
     last: Arc<Mutex<Option<Room>>>,
 }
 
 impl Rooms {
-    /// Room to decode the next part of `batch`. `None`: it needs none.
+    /// Returns a future for the permit to decode the next part of `batch`, or `None` if no permit
+    /// is needed.
     pub fn for_part(&self, batch: &Batch) -> Option<Finding> {
         Some(self.entering.find.as_ref()?(batch.need_of_part()?))
     }
 
-    /// Takes the room of the last message, to keep it until the message was dealt with. `None`: the message is small.
+    /// Takes the receive permit of the last message, or returns `None` if the message was small.
+    /// The caller holds the permit until it has handled the message.
     pub fn take(&self) -> Option<Room> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -190,21 +205,21 @@ impl Rooms {
     }
 }
 
-/// A body that is read only as far as there is room.
+/// A request body that pauses before each large message until it has a permit.
 pub(crate) struct Gate<B> {
     body: B,
     entering: Entering,
-    /// Longer messages are refused by whoever gets them, and need no room.
+    /// The maximum message size. Longer messages need no permit, because the reader rejects them.
     limit: usize,
-    /// What has come and was not passed on yet.
+    /// Data that has been received but not yet passed on.
     piece: Bytes,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Bytes of the present message that are still to be passed on.
+    /// The number of bytes of the current message that have not been passed on yet.
     left: usize,
     finding: Option<Waiting>,
     room: Option<Room>,
-    /// Runs out when a message that has room stands still.
+    /// Fires if a message that holds a permit stalls.
     patience: Option<Pin<Box<Sleep>>>,
 }
 
@@ -224,12 +239,13 @@ impl<B> Gate<B> {
         }
     }
 
-    /// The room of the last message that needed some.
+    /// Returns the permit of the last message that needed one.
     pub(crate) fn into_room(self) -> Option<Room> {
         self.room
     }
 
-    /// How much of the piece may be passed on: up to the end of the first prefix that announces a large message.
+    /// Returns how many buffered bytes can be passed on. Stops after the first length prefix of a
+    /// large message, and starts waiting for its permit.
     fn passes(&mut self) -> usize {
         if self.entering.find.is_none() {
             return self.piece.len();
@@ -249,7 +265,8 @@ impl<B> Gate<B> {
             if self.prefix_bytes == PREFIX_BYTES {
                 let [_, length @ ..] = self.prefix;
                 (self.prefix_bytes, self.left) = (0, u32::from_be_bytes(length) as usize);
-                // A unary call has its room still, and what follows its message is nobody's.
+                // If a permit is still held, this is a unary call, and any data after its message
+                // is discarded.
                 if (SMALL + 1..=self.limit).contains(&self.left) && self.room.is_none() {
                     self.finding = self.entering.wait_for(Need::Bytes(self.left), self.left);
                     break;
@@ -310,18 +327,19 @@ where
 
 fn too_many_wait() -> Status {
     Status::unavailable(
-        "server is busy: too many requests wait for memory; send fewer at once, or raise memory.limit",
+        "server is busy: too many requests are waiting for memory; reduce concurrency or raise memory.limit",
     )
 }
 
 fn stands_still() -> Status {
     Status::unavailable(format!(
-        "no more of a large request has come for {} seconds, and others wait for its memory",
+        "large request stalled: no data received for {} seconds while it held request memory",
         STILL_MAX.as_secs()
     ))
 }
 
-/// The same for many messages: who takes one out also takes its room.
+/// A [`Gate`] for streaming calls. It moves each message's permit to [`StreamPermits`], where the
+/// handler takes it.
 pub(crate) struct StreamGate<B> {
     gate: Gate<Pin<Box<B>>>,
     rooms: Rooms,
@@ -360,7 +378,7 @@ mod tests {
     use super::*;
     use crate::{Wire as _, kvrpcpb::BatchGetRequest, serve, unary::OneMessage};
 
-    /// A body whose pieces are there, and which then goes on for ever.
+    /// A body that yields the given chunks and then stays pending forever.
     struct Pieces(VecDeque<Bytes>);
 
     impl Body for Pieces {
@@ -383,7 +401,8 @@ mod tests {
         [&[0][..], &prefix, &vec![7; length]].concat()
     }
 
-    /// Room that somebody gives by hand, and the lengths that were asked for.
+    /// Returns a quota that the test controls, a sender for granting permits, and a receiver of the
+    /// requested demands.
     fn by_hand() -> (Entering, mpsc::UnboundedSender<Room>, mpsc::UnboundedReceiver<Need>) {
         let (give, rooms) = mpsc::unbounded_channel::<Room>();
         let (ask, asked) = mpsc::unbounded_channel();
@@ -409,7 +428,7 @@ mod tests {
     async fn a_large_message_is_not_read_before_there_is_room() {
         let (small, large) = (message(10), message(SMALL + 1));
         let all = [&small[..], &large, &small].concat();
-        // However it is cut.
+        // Split the data into two chunks at various offsets.
         for cut in [1, 12, 15, 17, 20, 21, 1000, all.len() - 3] {
             let (entering, give, mut asked) = by_hand();
             let pieces = [&all[..cut], &all[cut..]].map(Bytes::copy_from_slice);
@@ -420,7 +439,7 @@ mod tests {
             while let Some(piece) = next(&mut body) {
                 got.extend_from_slice(&piece);
             }
-            assert_eq!(got.len(), small.len() + PREFIX_BYTES, "cut at {cut}");
+            assert_eq!(got.len(), small.len() + PREFIX_BYTES, "split at {cut}");
             assert_eq!(asked.try_recv(), Ok(Need::Bytes(SMALL + 1)));
             assert!(rooms.take().is_none());
             let held = Arc::new(());
@@ -428,7 +447,7 @@ mod tests {
             while let Some(piece) = next(&mut body) {
                 got.extend_from_slice(&piece);
             }
-            assert!(got == all && asked.is_empty(), "cut at {cut}");
+            assert!(got == all && asked.is_empty(), "split at {cut}");
             let room = rooms.take();
             assert!(room.is_some() && Arc::strong_count(&held) == 2);
             drop(room);
@@ -444,11 +463,11 @@ mod tests {
         let room = Arc::new(());
         let held = Arc::downgrade(&room);
         let method = move |request: tonic::Request<BatchGetRequest>| async move {
-            assert_eq!(held.strong_count(), 1, "the room is kept until the answer");
+            assert_eq!(held.strong_count(), 1, "permit should be held until the response");
             Ok(tonic::Response::new(request.into_inner()))
         };
-        let way = serve::Way { entering, ..Default::default() };
-        let mut call = serve::unary(http::Request::new(body), way, method);
+        let options = serve::ServerOptions { entering, ..Default::default() };
+        let mut call = serve::unary(http::Request::new(body), options, method);
         assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert_eq!(asked.try_recv(), Ok(Need::Fields(10_000)));
         give.send(Box::new(room)).unwrap();
@@ -467,14 +486,14 @@ mod tests {
         assert!(second.as_mut().poll(&mut cx).is_pending());
 
         assert_eq!(medium().await.unwrap_err().code(), tonic::Code::Unavailable);
-        assert!(entering.to_decode(1000, 5).is_none(), "small requests need no room");
+        assert!(entering.to_decode(1000, 5).is_none(), "small requests should need no permit");
         let at_once: Finding = Box::pin(async { Box::new(()) as Room });
         assert!(wait(at_once, SMALL, entering.backlog.clone()).await.is_ok());
         let mut stream = entering.clone().stream(http::Request::new(large()), 1 << 20).into_body();
         assert!(next(&mut stream).is_some() && next(&mut stream).is_none());
 
         drop(waiting);
-        assert!(medium().as_mut().poll(&mut cx).is_pending(), "a cancelled call frees its place");
+        assert!(medium().as_mut().poll(&mut cx).is_pending(), "cancelled call should free its backlog slot");
     }
 
     #[tokio::test(start_paused = true)]

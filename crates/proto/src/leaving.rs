@@ -1,4 +1,5 @@
-//! Answers on their way out. A client that reads slowly has them lie in this process: somebody may want to count them.
+//! Memory accounting for outgoing responses. Responses to a slow client stay buffered in this
+//! process, so the server needs to track them until they are sent.
 
 use std::{
     fmt,
@@ -11,13 +12,16 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use tonic::Status;
 
-/// Is given every piece of an answer before it leaves, and gives it back: the same bytes, which it notices being dropped. A field
-/// that is sent from where it lies is not shown: whoever made it has seen to it.
+/// A hook that sees each response chunk before it is sent. The hook returns the same bytes, wrapped
+/// so that it can release their quota when they are dropped.
+///
+/// Large fields that are sent without copying bypass the hook, because their producer already
+/// accounts for them.
 #[derive(Clone, Default)]
 pub struct Leaving(Option<Arc<dyn Fn(Bytes) -> Bytes + Send + Sync>>);
 
 impl Leaving {
-    /// Has `count` see all pieces.
+    /// Creates a hook that passes response chunks through `count`.
     pub fn counted(count: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> Leaving {
         Leaving(Some(Arc::new(count)))
     }
@@ -29,7 +33,7 @@ impl Leaving {
         }
     }
 
-    /// The answer to a call with a stream.
+    /// Applies the hook to the response body of a streaming call.
     pub(crate) fn stream(
         self,
         answer: http::Response<tonic::body::Body>,

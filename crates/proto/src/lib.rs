@@ -1,18 +1,24 @@
-//! The wire: every message and service that a peer, a client or an operator can send us.
+//! The protobuf messages and gRPC services that tinykv uses with clients, operators and other
+//! nodes.
 //!
-//! Messages and services are generated from the `.proto` files in `/proto`, which are the interface: names, numbers and
-//! types are those of TiKV, TinyKV and etcd, and must never change. What all methods share is written by hand.
-//! There is one module for each package; a service `X` has its server in `x_server::XServer` and its client in
-//! `x_client::XClient`.
+//! Messages and services are generated from the `.proto` files in `/proto`. Their names, field
+//! numbers and types match those of TiKV, TinyKV and etcd, and must never change. Each package is a
+//! module. A service `X` has its server in `x_server::XServer` and its client in
+//! `x_client::XClient`. The logic shared by all methods is not generated, and lives in this crate's
+//! private modules.
 //!
-//! Four choices hold for all of it (`build/main.rs`). Fields of type `bytes` are `Bytes`, slices of the
-//! received buffer. Maps are ordered, so that a message always encodes to the same bytes. Large
-//! messages that are mostly absent (region errors, key errors, locks, execution details) sit in a
-//! box. Methods that a server does not implement answer UNIMPLEMENTED, as an older TiKV would; those
-//! that nobody serves or calls have no code (`build/services.rs`).
+//! The generated code follows four rules (see `build/main.rs`):
 //!
-//! `schedulerpb.Scheduler` has no module: its messages are those of [`pdpb`], and the server
-//! rewrites the path. Neither logs nor files contain these messages; their formats are our own.
+//! - `bytes` fields are `Bytes` slices of the receive buffer.
+//! - Maps are ordered, so a message always encodes to the same bytes.
+//! - Large messages that are usually absent (region errors, key errors, locks and execution
+//!   details) are boxed.
+//! - Methods that a server does not implement return UNIMPLEMENTED, as an older TiKV would. No code
+//!   is generated for methods that tinykv neither serves nor calls (see `build/unused.rs`).
+//!
+//! `schedulerpb.Scheduler` has no module, because it uses the [`pdpb`] messages and the server
+//! rewrites its paths. These messages are never persisted: logs and data files use tinykv's own
+//! formats.
 
 #![forbid(unsafe_code)]
 #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]
@@ -119,12 +125,12 @@ pub mod tracepb {
 }
 
 pub mod tinykv {
-    /// TinyKV's four messages that differ from those in [`kvrpcpb`](crate::kvrpcpb) of the same name.
+    /// The four TinyKV messages that differ from their namesakes in [`kvrpcpb`](crate::kvrpcpb).
     pub mod kvrpc {
         include_proto!("tinykv.kvrpc");
     }
 
-    /// What our own processes say to each other beyond PD's and TiKV's calls.
+    /// Internal RPCs between tinykv nodes, which have no equivalent in PD or TiKV.
     pub mod internal {
         include_proto!("tinykv.internal");
     }
@@ -132,7 +138,7 @@ pub mod tinykv {
 
 pub use tinykv::internal;
 
-/// Package `grpc.health.v1`.
+/// The standard gRPC health service, `grpc.health.v1`.
 pub mod health {
     include_proto!("grpc.health.v1");
 }

@@ -1,7 +1,9 @@
-//! The servers' side of all methods: from an HTTP request to the method of a trait, and back.
+//! The server side of all gRPC methods: dispatches an HTTP request to a trait method and encodes
+//! its response.
 //!
-//! Unary calls have a way of their own, since most calls are unary: one allocation for the call, one for the message and
-//! one for the answer. What depends on the method is little; the rest is compiled once. Streams are tonic's.
+//! Most calls are unary, so they use a custom fast path with one allocation each for the call, the
+//! request and the response. Little of it is generic over the method, so most of it is compiled
+//! only once. Streaming calls use tonic.
 
 pub(crate) use std::{
     convert::Infallible,
@@ -30,31 +32,31 @@ use crate::{
     wire::Rest,
 };
 
-/// The answer of a call, as HTTP has it.
-pub type Answering = BoxFuture<http::Response<tonic::body::Body>, Infallible>;
+/// A future for the HTTP response to a call.
+pub type ResponseFuture = BoxFuture<http::Response<tonic::body::Body>, Infallible>;
 
-/// What all messages of a server pass.
+/// The size limit and memory quotas that apply to all calls to a server.
 #[derive(Clone, Debug, Default)]
-pub struct Way {
-    /// Bytes of the largest one that comes in; 4 MiB if nothing else is said.
+pub struct ServerOptions {
+    /// The maximum request size in bytes. `None` means 4 MiB.
     pub(crate) limit: Option<usize>,
     pub(crate) entering: Entering,
     pub(crate) leaving: Leaving,
 }
 
-impl Way {
+impl ServerOptions {
     fn limit(&self) -> usize {
         self.limit.unwrap_or(MESSAGE_BYTES_MAX)
     }
 }
 
-/// What a method answers that a server does not have.
+/// The default implementation of every service method, which returns UNIMPLEMENTED.
 pub(crate) fn unimplemented<T: Send>() -> impl Future<Output = Result<Response<T>, Status>> + Send {
     ready(Err(not_served()))
 }
 
-/// What a path answers that no method has.
-pub(crate) fn unknown() -> Answering {
+/// Returns UNIMPLEMENTED for a path that matches no method.
+pub(crate) fn unknown() -> ResponseFuture {
     Box::pin(ready(Ok(not_served().into_http())))
 }
 
@@ -65,9 +67,9 @@ fn not_served() -> Status {
 /// Serves a unary call.
 pub(crate) fn unary<B, Q, A, F>(
     request: http::Request<B>,
-    way: Way,
+    options: ServerOptions,
     method: impl FnOnce(Request<Q>) -> F + Send + 'static,
-) -> Answering
+) -> ResponseFuture
 where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<StdError>,
@@ -76,8 +78,8 @@ where
     F: Future<Output = Result<Response<A>, Status>> + Send,
 {
     Box::pin(async move {
-        let answer = match message(request, &way).await {
-            // Room for a request is kept until it is answered.
+        let answer = match message(request, &options).await {
+            // Hold the request's permits until the response is ready.
             Ok((request, _rooms)) => match parse(request) {
                 Ok(request) => method(request).await,
                 Err(status) => Err(status),
@@ -87,18 +89,19 @@ where
         Ok(match answer {
             Ok(answer) => {
                 let (metadata, answer, _) = answer.into_parts();
-                let (message, rest) = answer.into_pieces();
-                answered(metadata, (way.leaving.piece(message), rest))
+                let (message, rest) = answer.into_chunks();
+                answered(metadata, (options.leaving.piece(message), rest))
             }
             Err(status) => status.into_http(),
         })
     })
 }
 
-/// The only message of a request, and the room for its bytes and for its fields.
+/// Receives the message of a unary request. Also returns its receive permit and its decode permit,
+/// if it needed them.
 async fn message<B>(
     request: http::Request<B>,
-    way: &Way,
+    options: &ServerOptions,
 ) -> Result<(Request<Bytes>, [Option<Room>; 2]), Status>
 where
     B: Body<Data = Bytes>,
@@ -117,10 +120,10 @@ where
         return Err(status);
     }
     let body = pin!(body);
-    let mut body = Gate::new(body, way.entering.clone(), way.limit());
-    let (message, _) = receive(&mut body, way.limit()).await?;
+    let mut body = Gate::new(body, options.entering.clone(), options.limit());
+    let (message, _) = receive(&mut body, options.limit()).await?;
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
-    let decoded = match way.entering.to_decode(message.len(), count::check(&message)?) {
+    let decoded = match options.entering.to_decode(message.len(), count::check(&message)?) {
         Some(waiting) => Some(waiting.await?),
         None => None,
     };
@@ -146,7 +149,7 @@ fn answered(
     response
 }
 
-/// A method as the service that tonic asks for.
+/// Adapts a method to the `Service` trait that tonic expects.
 struct Method<F>(Option<F>);
 
 impl<Q, A, F, M> Service<Request<Q>> for Method<M>
@@ -163,19 +166,19 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        let method = self.0.take().expect("a method is called once");
+        let method = self.0.take().expect("method should be called only once");
         Box::pin(method(request))
     }
 }
 
 macro_rules! stream {
     ($name:ident, $request:ty, $answer:ty) => {
-        /// Serves a call with a stream.
+        /// Serves a streaming call.
         pub(crate) fn $name<B, Q, A, F>(
             request: http::Request<B>,
-            way: Way,
+            options: ServerOptions,
             method: impl FnOnce(Request<$request>) -> F + Send + 'static,
-        ) -> Answering
+        ) -> ResponseFuture
         where
             B: Body<Data = Bytes> + Send + 'static,
             B::Error: Into<StdError> + Send,
@@ -185,10 +188,10 @@ macro_rules! stream {
         {
             Box::pin(async move {
                 let mut grpc = Grpc::new(SizedCodec::<A, Q>::default())
-                    .apply_max_message_size_config(way.limit, None);
-                let limit = way.limit();
-                let request = way.entering.stream(request, limit);
-                Ok(way.leaving.stream(grpc.$name(Method(Some(method)), request).await))
+                    .apply_max_message_size_config(options.limit, None);
+                let limit = options.limit();
+                let request = options.entering.stream(request, limit);
+                Ok(options.leaving.stream(grpc.$name(Method(Some(method)), request).await))
             })
         }
     };
@@ -198,45 +201,45 @@ stream!(streaming, Streaming<Q>, BoxStream<A>);
 stream!(client_streaming, Streaming<Q>, A);
 stream!(server_streaming, Q, BoxStream<A>);
 
-/// The server of a service: its methods by their paths.
+/// Defines the server type of a service, which routes each request path to its method.
 macro_rules! server {
     ($server:ident, $service:ident, $name:literal, { $($path:literal => $kind:ident $method:ident,)* }) => {
         #[derive(Debug)]
         pub struct $server<T> {
             service: Arc<T>,
-            way: crate::serve::Way,
+            options: crate::serve::ServerOptions,
         }
 
         impl<T> $server<T> {
             pub fn new(service: T) -> Self {
-                Self { service: Arc::new(service), way: crate::serve::Way::default() }
+                Self { service: Arc::new(service), options: crate::serve::ServerOptions::default() }
             }
 
-            /// Has large requests wait until there is room for them.
+            /// Makes large requests wait for a permit from the given quota.
             #[must_use]
             pub fn entering(mut self, entering: crate::Entering) -> Self {
-                self.way.entering = entering;
+                self.options.entering = entering;
                 self
             }
 
-            /// Has somebody see all answers before they leave.
+            /// Sets the hook that accounts for the memory of outgoing responses.
             #[must_use]
             pub fn leaving(mut self, leaving: crate::Leaving) -> Self {
-                self.way.leaving = leaving;
+                self.options.leaving = leaving;
                 self
             }
 
-            /// Limits what is received; 4 MiB without it.
+            /// Sets the maximum request size. The default is 4 MiB.
             #[must_use]
             pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-                self.way.limit = Some(limit);
+                self.options.limit = Some(limit);
                 self
             }
         }
 
         impl<T> Clone for $server<T> {
             fn clone(&self) -> Self {
-                Self { service: self.service.clone(), way: self.way.clone() }
+                Self { service: self.service.clone(), options: self.options.clone() }
             }
         }
 
@@ -247,7 +250,7 @@ macro_rules! server {
         {
             type Response = http::Response<tonic::body::Body>;
             type Error = Infallible;
-            type Future = crate::serve::Answering;
+            type Future = crate::serve::ResponseFuture;
 
             fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
                 Poll::Ready(Ok(()))
@@ -257,7 +260,7 @@ macro_rules! server {
                 match request.uri().path() {
                     $($path => {
                         let service = self.service.clone();
-                        $kind(request, self.way.clone(), |request| async move {
+                        $kind(request, self.options.clone(), |request| async move {
                             service.$method(request).await
                         })
                     })*

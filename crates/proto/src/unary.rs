@@ -1,4 +1,4 @@
-//! The bodies of unary calls: one message each way, in one frame.
+//! HTTP bodies for unary calls, which carry a single gRPC message in each direction.
 
 use std::{
     future::poll_fn,
@@ -13,18 +13,21 @@ use tonic::Status;
 
 use crate::wire::{PREFIX_BYTES, Rest};
 
-/// What `tonic` accepts if nobody says otherwise.
+/// The default maximum message size, the same as tonic's.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// The buffer of a message that arrives has room for so many times what is there: to grow step by step copies it each time, and
-/// what is only announced must not cost memory.
+/// The factor by which the receive buffer grows, relative to the bytes received so far. Small steps
+/// would copy the data too often. Allocating the announced length up front would let a length
+/// prefix alone consume memory.
 const ROOM_AHEAD: usize = 8;
 
-/// A body that is sent: one message, and trailers if it is an answer. The end of a request's stream travels in the frame
-/// of its message: in a packet of its own, it would wake the server a second time.
+/// An outgoing body with one message, followed by trailers if it is a response.
+///
+/// A request sets END_STREAM on the frame that carries its message. A separate packet would wake
+/// the server a second time.
 pub(crate) struct OneMessage {
     pub(crate) message: Option<Bytes>,
-    /// What follows that piece of the message.
+    /// The remaining chunks of the message.
     pub(crate) rest: Rest,
     pub(crate) trailers: Option<HeaderMap>,
 }
@@ -50,10 +53,12 @@ impl Body for OneMessage {
     }
 }
 
-/// Reads a body to its end: its only message, without the prefix, if there is one, and the trailers.
+/// Reads a body to the end. Returns its message without the length prefix, if there is one, and its
+/// trailers.
 ///
 /// # Errors
-/// More than `limit` bytes, a compressed message, half of one, or a failed connection.
+/// Returns an error if the message exceeds `limit` bytes, is compressed or truncated, or if the
+/// connection fails.
 pub(crate) async fn receive<B>(
     body: B,
     limit: usize,
@@ -74,10 +79,10 @@ where
     Ok((message.end()?, trailers))
 }
 
-/// A message that arrives in pieces.
+/// Reassembles a message from the chunks of a body.
 struct Message {
     limit: usize,
-    /// As the prefix says; `None` until it is there.
+    /// The length from the message prefix, or `None` until the prefix is complete.
     length: Option<usize>,
     bytes: BytesMut,
 }
@@ -91,7 +96,7 @@ impl Message {
         let length = match self.length {
             Some(length) => length,
             None => {
-                // The prefix nearly always comes in one piece, with the message.
+                // The prefix almost always arrives in the same chunk as the message.
                 let missing = PREFIX_BYTES - self.bytes.len();
                 if data.len() < missing {
                     self.bytes.put(data);
@@ -101,13 +106,14 @@ impl Message {
                 let compressed = self.bytes.get_u8();
                 let length = self.bytes.get_u32() as usize;
                 self.begins(compressed, length)?;
-                // A buffer of its own, of the size of what is here: a slice of the connection's buffer would keep
-                // all of that, and a prefix alone must not cost memory.
+                // Copy into a separate buffer, because a slice would pin the connection's entire
+                // read buffer. Size it for the received data only, so that a prefix alone cannot
+                // consume memory.
                 self.bytes = BytesMut::with_capacity(length.min(data.len()));
                 *self.length.insert(length)
             }
         };
-        // What follows the only message is nobody's.
+        // Discard any data after the first message.
         data.truncate(length - self.bytes.len());
         let (had, has) = (self.bytes.len(), self.bytes.len() + data.len());
         if self.bytes.capacity() < has {
@@ -166,7 +172,7 @@ mod tests {
         let frame = b"\0\0\0\0\x03abc";
         for cut in 0..=frame.len() {
             let (first, second) = frame.split_at(cut);
-            assert_eq!(read(&[first, second], 3).unwrap().unwrap(), "abc", "cut at {cut}");
+            assert_eq!(read(&[first, second], 3).unwrap().unwrap(), "abc", "split at {cut}");
         }
         assert_eq!(read(&[b"\0\0\0\0\0"], 3).unwrap().unwrap(), "");
         assert_eq!(read(&[b"\0\0\0\0\x01a", b"\0\0\0\0\x01b"], 3).unwrap().unwrap(), "a");
@@ -185,7 +191,7 @@ mod tests {
             steps += usize::from(before != message.bytes.capacity());
             assert!(message.bytes.capacity() <= 2 * ROOM_AHEAD * received);
         }
-        assert!(steps <= 5, "{steps} steps");
+        assert!(steps <= 5, "buffer grew {steps} times");
         assert_eq!(message.end().unwrap().unwrap().len(), LENGTH);
     }
 

@@ -1,5 +1,5 @@
-//! Messages as bytes. The encoding of every message that a method takes or returns is compiled here, once, instead of in
-//! every crate that sends or receives it.
+//! Message encoding and gRPC framing. The encoding of every request and response type is compiled
+//! once in this crate, instead of in each crate that uses it.
 
 use bytes::Bytes;
 use tonic::{Status, codec::EncodeBuf};
@@ -9,54 +9,55 @@ use crate::{
     kvrpcpb::{KvPair, LockInfo},
 };
 
-/// A message that a method takes or returns.
+/// A request or response message of a gRPC method.
 pub trait Wire: Send + Sync + Sized + 'static {
-    /// The message as the frame of a unary call: the length prefix of gRPC, then the message.
+    /// Encodes the message as a gRPC frame: the length prefix followed by the message.
     fn frame(&self) -> Bytes;
 
-    /// The frame of an answer: its beginning, and what follows it. A field that may be as large as a region is sent from where it
-    /// lies, and of many pairs those are written out that are about to leave. Mostly nothing follows.
-    fn into_pieces(self) -> (Bytes, Rest) {
+    /// Encodes a response frame as a first chunk and, for large responses, an iterator over the
+    /// remaining chunks. A large bytes field is sent without copying. A large repeated field is
+    /// encoded lazily as it is sent.
+    fn into_chunks(self) -> (Bytes, Rest) {
         (self.frame(), None)
     }
 
-    /// Reads a message without its prefix. Keys and values are slices of `message`.
+    /// Decodes a message without its length prefix. Keys and values are slices of `message`.
     ///
     /// # Errors
-    /// INTERNAL: these bytes are no such message.
+    /// Returns INTERNAL if the bytes are not a valid message of this type.
     fn parse(message: Bytes) -> Result<Self, Status>;
 
-    /// [`parse`](Wire::parse) for a message of somebody who need not mean well.
+    /// Like [`parse`](Wire::parse), but for untrusted input.
     ///
     /// # Errors
-    /// Also OUT_OF_RANGE: it would take much more memory than it has bytes.
+    /// Also returns OUT_OF_RANGE if the message has too many fields to decode in bounded memory.
     fn parse_request(message: Bytes) -> Result<Self, Status> {
         count::check(&message)?;
         Self::parse(message)
     }
 }
 
-/// The pieces of a frame after the first one.
+/// The chunks of a frame that follow the first one, if any.
 pub type Rest = Option<Box<dyn Iterator<Item = Bytes> + Send>>;
 
-/// A message of a stream.
+/// A message that can be sent on a stream.
 pub trait Streamed: Wire {
-    /// Appends the message without a prefix.
+    /// Appends the encoded message without a length prefix.
     fn write(&self, buffer: &mut EncodeBuf<'_>);
 }
 
-/// The prefix of a message: whether it is compressed, and its length.
+/// The size of the gRPC message prefix: a compression flag and a 4-byte length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// A field of fewer bytes is copied: that costs less than a second piece.
-pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
+/// Fields smaller than this are copied, which is cheaper than sending a separate chunk.
+pub(crate) const CHUNK_BYTES_MIN: usize = 64 << 10;
 
-/// Implements [`Wire`]; for a message with a field that may be large: `field = number`; for one with a repeated field that may be:
-/// `field: number`.
+/// Implements [`Wire`] for a message. Pass `field = number` for a bytes field that can be large, or
+/// `field: number` for a repeated field that can be large.
 macro_rules! message {
     ($message:ty $(, $field:ident $(= $number:literal)? $(: $repeated:literal)?)?) => {
         impl crate::Wire for $message {
-            $(crate::wire::into_pieces!($field $(= $number)? $(: $repeated)?);)?
+            $(crate::wire::into_chunks!($field $(= $number)? $(: $repeated)?);)?
 
             fn frame(&self) -> bytes::Bytes {
                 crate::wire::frame(self)
@@ -70,11 +71,11 @@ macro_rules! message {
     };
 }
 
-/// [`Wire::into_pieces`] of a message with a large field.
-macro_rules! into_pieces {
+/// Implements [`Wire::into_chunks`] for a message with a large field.
+macro_rules! into_chunks {
     ($field:ident = $number:literal) => {
-        fn into_pieces(mut self) -> (bytes::Bytes, crate::wire::Rest) {
-            if self.$field.len() < crate::wire::PIECE_BYTES_MIN {
+        fn into_chunks(mut self) -> (bytes::Bytes, crate::wire::Rest) {
+            if self.$field.len() < crate::wire::CHUNK_BYTES_MIN {
                 return (self.frame(), None);
             }
             let large = std::mem::take(&mut self.$field);
@@ -83,9 +84,9 @@ macro_rules! into_pieces {
         }
     };
     ($field:ident: $number:literal) => {
-        fn into_pieces(mut self) -> (bytes::Bytes, crate::wire::Rest) {
+        fn into_chunks(mut self) -> (bytes::Bytes, crate::wire::Rest) {
             let length = prost::Message::encoded_len(&self);
-            if length < crate::wire::PIECE_BYTES_MIN {
+            if length < crate::wire::CHUNK_BYTES_MIN {
                 return (self.frame(), None);
             }
             let items = std::mem::take(&mut self.$field);
@@ -99,7 +100,8 @@ macro_rules! streamed {
     ($message:ty) => {
         impl crate::Streamed for $message {
             fn write(&self, buffer: &mut tonic::codec::EncodeBuf<'_>) {
-                // Where a buffer grows step by step, each step copies what is in it.
+                // Reserve the full length up front, because each reallocation would copy the
+                // buffer.
                 buffer.reserve(prost::Message::encoded_len(self));
                 prost::Message::encode_raw(self, buffer);
             }
@@ -107,17 +109,18 @@ macro_rules! streamed {
     };
 }
 
-pub(crate) use {into_pieces, message, streamed};
+pub(crate) use {into_chunks, message, streamed};
 
-/// [`Wire::frame`] of any message.
+/// Encodes any protobuf message as a gRPC frame, like [`Wire::frame`].
 pub fn frame(message: &impl prost::Message) -> Bytes {
     let mut frame = prefixed(message.encoded_len());
     message.encode_raw(&mut frame);
     frame.into()
 }
 
-/// The frame of a message with one more field, up to the `length` bytes of that: `number` is below 16. It comes last, since the
-/// order of fields is free.
+/// Encodes a frame for `message` plus an extra field of `length` bytes, but omits that field's
+/// content for the caller to send separately. Protobuf allows any field order, so the extra field
+/// goes last. `number` must be below 16.
 pub(crate) fn frame_before(message: &impl prost::Message, number: u8, length: usize) -> Bytes {
     let before = len_before(message, length);
     let mut frame = begin(before + length, before);
@@ -126,28 +129,30 @@ pub(crate) fn frame_before(message: &impl prost::Message, number: u8, length: us
     frame.into()
 }
 
-/// Bytes of a message with one more field of `length` bytes, up to these.
+/// Returns the encoded length of `message` plus the tag and length of an extra field of `length`
+/// bytes.
 fn len_before(message: &impl prost::Message, length: usize) -> usize {
     message.encoded_len() + 1 + prost::length_delimiter_len(length)
 }
 
-/// Writes what stands before the `length` bytes of a field.
+/// Writes the tag and length of a length-delimited field.
 fn begin_field(buffer: &mut Vec<u8>, number: u8, length: usize) {
     const LENGTH_DELIMITED: u8 = 2;
     buffer.push((number << 3) | LENGTH_DELIMITED);
-    prost::encode_length_delimiter(length, buffer).expect("a vector takes everything");
+    prost::encode_length_delimiter(length, buffer).expect("writing to a Vec cannot fail");
 }
 
-/// The frame of a message of `length` bytes, up to the end of `part`, which has some of its fields.
+/// Encodes the start of a frame for a message of `length` bytes: the prefix, followed by the fields
+/// in `part`.
 pub(crate) fn frame_part(part: &impl prost::Message, length: usize) -> Bytes {
     let mut frame = begin(length, part.encoded_len());
     part.encode_raw(&mut frame);
     frame.into()
 }
 
-/// An item of a repeated field.
+/// An element of a repeated field.
 pub(crate) trait Item: prost::Message + 'static {
-    /// Its field that may be large, with the number of that.
+    /// Returns the number and content of the element's potentially large field, if it has one.
     fn large(&mut self) -> Option<(u8, &mut Bytes)> {
         None
     }
@@ -161,8 +166,9 @@ impl Item for KvPair {
 
 impl Item for LockInfo {}
 
-/// Items of the repeated field `number`, written out as they are wanted: some at a time, as messages that have no other field. One
-/// after the other these are the message with all of them. Large values are sent from where they lie.
+/// Lazily encodes the elements of the repeated field `number`. Each chunk is a message that holds
+/// only a few of the elements, and protobuf merges the concatenated chunks into one message. Large
+/// values are yielded as separate chunks without copying.
 pub(crate) fn parts<T: Item, M: prost::Message>(
     number: u8,
     items: Vec<T>,
@@ -174,10 +180,10 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
             return next.take();
         }
         let (mut some, mut bytes) = (Vec::new(), 0);
-        while bytes < PIECE_BYTES_MIN
+        while bytes < CHUNK_BYTES_MIN
             && let Some(mut item) = items.next()
         {
-            let large = item.large().filter(|(_, value)| PIECE_BYTES_MIN <= value.len());
+            let large = item.large().filter(|(_, value)| CHUNK_BYTES_MIN <= value.len());
             if let Some((of_value, value)) = large {
                 let value = std::mem::take(value);
                 let mut before = part(some).encode_to_vec();
@@ -194,16 +200,17 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
     }))
 }
 
-/// The beginning of a frame, with room for a message of `length` bytes, which is to follow.
+/// Returns a buffer with the gRPC prefix for a message of `length` bytes, and enough capacity to
+/// append the message.
 pub fn prefixed(length: usize) -> Vec<u8> {
     begin(length, length)
 }
 
-/// The same with room for `capacity` bytes of the message.
+/// Like [`prefixed`], but reserves only `capacity` bytes for the message.
 fn begin(length: usize, capacity: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + capacity);
     frame.push(0);
-    // Whoever sends more than 4 GiB is refused by the limit of the other side, whatever the prefix says.
+    // Saturating is safe, because the receiver's size limit rejects a message of 4 GiB anyway.
     frame.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
     frame
 }
@@ -215,7 +222,7 @@ mod tests {
 
     #[test]
     fn an_answer_in_pieces_is_the_same_message_and_large_data_are_not_copied() {
-        for len in [0, 1, PIECE_BYTES_MIN - 1, PIECE_BYTES_MIN, 3 * PIECE_BYTES_MIN] {
+        for len in [0, 1, CHUNK_BYTES_MIN - 1, CHUNK_BYTES_MIN, 3 * CHUNK_BYTES_MIN] {
             let answer = Response {
                 data: vec![7; len].into(),
                 other_error: "text".to_owned(),
@@ -223,9 +230,9 @@ mod tests {
                 ..Response::default()
             };
             let data = answer.data.clone();
-            let (first, mut rest) = answer.clone().into_pieces();
+            let (first, mut rest) = answer.clone().into_chunks();
             let second = rest.as_mut().and_then(Iterator::next).unwrap_or_default();
-            let is_large = PIECE_BYTES_MIN <= len;
+            let is_large = CHUNK_BYTES_MIN <= len;
             assert_eq!(second.len(), if is_large { len } else { 0 });
             assert!(!is_large || second.as_ptr() == data.as_ptr());
             let message = [&first[..], &second].concat();
@@ -236,7 +243,7 @@ mod tests {
 
     #[test]
     fn many_pairs_are_the_same_message_and_written_out_as_they_leave() {
-        for (count, len) in [(0, 0), (1, 10), (1, PIECE_BYTES_MIN), (40, 100_000), (5_000, 100)] {
+        for (count, len) in [(0, 0), (1, 10), (1, CHUNK_BYTES_MIN), (40, 100_000), (5_000, 100)] {
             let value: Bytes = vec![7; len].into();
             let pair = |key: u32| kvrpcpb::KvPair {
                 key: key.to_be_bytes().to_vec().into(),
@@ -247,17 +254,17 @@ mod tests {
                 region_error: Some(Box::default()),
                 kvs: (0..count).map(pair).collect(),
             };
-            let (first, rest) = answer.clone().into_pieces();
-            assert_eq!(rest.is_some(), PIECE_BYTES_MIN <= count as usize * len);
+            let (first, rest) = answer.clone().into_chunks();
+            assert_eq!(rest.is_some(), CHUNK_BYTES_MIN <= count as usize * len);
             let (mut message, whole) = (first.to_vec(), answer.frame());
             for piece in rest.into_iter().flatten() {
                 let is_value = piece.as_ptr() == value.as_ptr();
-                assert!(is_value || piece.len() <= 2 * PIECE_BYTES_MIN);
+                assert!(is_value || piece.len() <= 2 * CHUNK_BYTES_MIN);
                 message.extend_from_slice(&piece);
             }
             assert_eq!(message[..PREFIX_BYTES], whole[..PREFIX_BYTES]);
             let read = kvrpcpb::RawScanResponse::parse(message[PREFIX_BYTES..].to_vec().into());
-            assert!(read.unwrap() == answer && message.len() == whole.len(), "{count} of {len}");
+            assert!(read.unwrap() == answer && message.len() == whole.len(), "{count} values of {len} bytes");
         }
     }
 }

@@ -1,3 +1,3 @@
-//! All tests of the wire from outside, in one program.
+//! Integration tests for the `proto` crate, built as a single binary.
 
 mod wire;

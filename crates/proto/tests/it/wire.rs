@@ -1,6 +1,8 @@
-//! The interface, pinned: paths of all methods, and the bytes of the messages in which the two
-//! families differ or which every client needs. The bytes are computed by hand, from the field
-//! numbers: tag = number << 3 | wire type (0 varint, 2 length and bytes).
+//! Pins the wire protocol: the paths of all methods, and the encoding of the messages that every
+//! client uses or that differ between TiKV and TinyKV.
+//!
+//! The expected bytes are derived from the field numbers, independently of the generated code. A
+//! tag is `number << 3 | wire type`, where type 0 is a varint and type 2 is length-delimited.
 
 use std::fmt::Debug;
 
@@ -9,14 +11,14 @@ use proto::tikvpb::{batch_commands_request, batch_commands_response};
 use proto::{kvrpcpb, pdpb, tikvpb, tinykv};
 use tonic::server::NamedService;
 
-/// Encodes to these bytes, and decodes from them.
+/// Asserts that `message` encodes to `bytes` and that `bytes` decode to `message`.
 #[track_caller]
 fn assert_wire<M: Message + Default + PartialEq + Debug>(message: M, bytes: &[u8]) {
     assert_eq!(
         message.encode_to_vec().escape_ascii().to_string(),
         bytes.escape_ascii().to_string()
     );
-    assert_eq!(M::decode(bytes).expect("golden bytes decode"), message);
+    assert_eq!(M::decode(bytes).expect("golden bytes should decode"), message);
 }
 
 fn region_1() -> Option<kvrpcpb::Context> {
@@ -169,17 +171,18 @@ fn batch_commands() {
     );
 }
 
-/// A command from the future decodes as one without a body: its id can still be answered.
+/// An unknown command from a newer client decodes with `cmd: None`, so the server can still respond
+/// to its id.
 #[test]
 fn unknown_commands_keep_their_place() {
     let bytes = b"\x0a\x05\xda\x0c\x02\x08\x04\x0a\x02\x6a\x00\x12\x02\x01\x02";
-    let batch = tikvpb::BatchCommandsRequest::decode(&bytes[..]).expect("decodes");
+    let batch = tikvpb::BatchCommandsRequest::decode(&bytes[..]).expect("batch should decode");
     assert_eq!(batch.request_ids, [1, 2]);
     assert_eq!(batch.requests[0].cmd, None);
     assert!(batch.requests[1].cmd.is_some());
 }
 
-/// Services and their methods; `>Method` takes a stream, `Method>` returns one.
+/// All services and their methods. `>Method` takes a stream, and `Method>` returns one.
 const SERVICES: &str = "\
 /deadlock.Deadlock
   GetWaitForEntries
@@ -354,7 +357,7 @@ fn every_method_is_served_under_its_path() {
         "health/health.proto",
     ];
     let mut services = String::new();
-    for file in protox::compile(roots, ["../../proto"]).expect("sources compile").file {
+    for file in protox::compile(roots, ["../../proto"]).expect("proto files should compile").file {
         for service in &file.service {
             services += &format!("/{}.{}\n", file.package(), service.name());
             for method in &service.method {
