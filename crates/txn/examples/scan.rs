@@ -1,7 +1,7 @@
-//! How fast the cursor of transactions goes over rows, beside a bare walk of the engine over all that they consist of: records,
-//! and values, which lie apart if they are long.
+//! Benchmarks the MVCC cursor against a raw engine scan of the same data. The raw scan covers both
+//! the write records and the long values in the `default` column family.
 //!
-//! `cargo run --release -p txn --example scan -- [memory|fjall|rocksdb] [ROWS] [BYTES OF A VALUE]`
+//! `cargo run --release -p txn --example scan -- [memory|fjall|rocksdb] [ROWS] [VALUE_BYTES]`
 
 use std::{error::Error, hint::black_box, time::Duration};
 
@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("keys only", Some(CursorOptions { key_only: true, ..forward })),
     ];
     let mut times = vec![Vec::new(); kinds.len()];
-    // One round to warm up.
+    // Round 0 is a warm-up and is not measured.
     for round in 0..=ROUNDS {
         for ((_, options), times) in kinds.iter().zip(&mut times) {
             let began = clock.monotonic();
@@ -53,16 +53,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     let medians: Vec<Duration> = times.iter_mut().map(|times| median(times)).collect();
-    println!("{kind}, {rows} rows with {value_bytes} bytes, medians of {ROUNDS} rounds:");
+    println!("{kind}, {rows} rows with {value_bytes}-byte values, median of {ROUNDS} rounds:");
     for ((name, _), median) in kinds.iter().zip(&medians) {
         let rate = rows as f64 / median.as_secs_f64() / 1e6;
         let ratio = medians[0].as_secs_f64() / median.as_secs_f64();
-        println!("{name:>9}: {rate:6.2} million rows a second, {ratio:.2} of the engine's");
+        println!("{name:>9}: {rate:6.2} million rows/s, {ratio:.2} relative to a raw engine scan");
     }
     Ok(())
 }
 
-/// A row as a committed transaction leaves it.
+/// Adds a committed row to `batch`.
 fn put(batch: &mut WriteBatch, row: u64, value: Bytes) {
     let key = Key::new([b"t\x80\0\0\0\0\0\0\x07_r", &row.to_be_bytes()[..]].concat());
     let (start_ts, commit_ts) = (TimeStamp(10), TimeStamp(11));
@@ -74,7 +74,7 @@ fn put(batch: &mut WriteBatch, row: u64, value: Bytes) {
     batch.put(Family::Write, key.at(commit_ts), write.encode());
 }
 
-/// Steps over all records and all long values; returns how many records there are.
+/// Iterates over all write records and long values, and returns the number of write records.
 fn walk(snapshot: &dyn Snapshot) -> Result<u64, engine::Error> {
     walk_one(snapshot, Family::Default)?;
     walk_one(snapshot, Family::Write)

@@ -1,62 +1,64 @@
-//! The changes that a command comes to, in the words of transactions.
+//! A write batch expressed in MVCC terms: locks, write records and values.
 
 use types::{Bytes, Cf, Modify, TimeStamp};
 
 use crate::{layout::Key, lock::Lock, write::Write};
 
-/// A list of changes, in order. It takes effect as a whole.
+/// An ordered list of modifications that is applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     modifies: Vec<Modify>,
 }
 
 impl Changes {
-    /// None yet.
+    /// Creates an empty list.
     pub fn new() -> Changes {
         Changes::default()
     }
 
-    /// The lock of `key` becomes `lock`.
+    /// Sets the lock on `key`, replacing any existing lock.
     pub fn put_lock(&mut self, key: &Key, lock: &Lock) {
         self.put(Cf::Lock, key.encoded().clone(), lock.encode());
     }
 
-    /// `key` is free.
+    /// Removes the lock on `key`.
     pub fn delete_lock(&mut self, key: &Key) {
         self.delete(Cf::Lock, key.encoded().clone());
     }
 
-    /// A record of `key` at `commit_ts`; a record that is there already is replaced.
+    /// Stores a write record for `key` at `commit_ts`, replacing any existing record at that
+    /// timestamp.
     pub fn put_write(&mut self, key: &Key, commit_ts: TimeStamp, write: &Write) {
         self.put(Cf::Write, key.at(commit_ts), write.encode());
     }
 
-    /// Removes the record of `key` at `commit_ts`.
+    /// Removes the write record of `key` at `commit_ts`.
     pub fn delete_write(&mut self, key: &Key, commit_ts: TimeStamp) {
         self.delete(Cf::Write, key.at(commit_ts));
     }
 
-    /// The value that the transaction `start_ts` gives to `key`.
+    /// Stores the value that transaction `start_ts` writes to `key` in the `default` column family.
     pub fn put_value(&mut self, key: &Key, start_ts: TimeStamp, value: Bytes) {
         self.put(Cf::Default, key.at(start_ts), value);
     }
 
-    /// Removes the value that the transaction `start_ts` gave to `key`.
+    /// Removes the value that transaction `start_ts` wrote to `key` from the `default` column
+    /// family.
     pub fn delete_value(&mut self, key: &Key, start_ts: TimeStamp) {
         self.delete(Cf::Default, key.at(start_ts));
     }
 
-    /// How many.
+    /// Returns the number of modifications.
     pub fn len(&self) -> usize {
         self.modifies.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if there are no modifications.
     pub fn is_empty(&self) -> bool {
         self.modifies.is_empty()
     }
 
-    /// The list, to propose.
+    /// Returns the modifications, ready to be proposed to Raft.
     pub fn into_modifies(self) -> Vec<Modify> {
         self.modifies
     }

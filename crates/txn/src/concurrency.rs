@@ -1,12 +1,14 @@
-//! What concurrent reads and asynchronous commits have to tell each other.
+//! Coordinates reads with async commit and 1PC, like TiKV's concurrency manager.
 //!
-//! A transaction with asynchronous commit chooses its commit timestamp by itself, above every read that there has
-//! been: `max_ts` remembers the reads. Between the choice and the moment at which its locks can be read from a
-//! snapshot, readers find them in the table here.
+//! An async-commit transaction computes its own commit timestamp, which must be above every earlier
+//! read. `max_ts` tracks the highest read timestamp for this purpose. After the timestamp is
+//! chosen, it takes a while until the transaction's locks are visible in an engine snapshot. During
+//! that time, readers find the locks in an in-memory lock table.
 //!
-//! The invariant: a reader raises `max_ts`, then looks into the table, then takes its snapshot; a prewrite chooses
-//! above `max_ts` and fills the table in one step. So either the choice was above the reader's version, or the reader
-//! meets the lock, in the table or in the snapshot.
+//! A reader raises `max_ts`, then checks the lock table, then takes its snapshot. A prewrite
+//! chooses a timestamp above `max_ts` and inserts its lock into the table in one atomic step.
+//! Therefore, either the chosen timestamp is above the read timestamp, or the reader sees the lock
+//! in the table or in the snapshot.
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +26,10 @@ use crate::{
     resolved::until,
 };
 
-/// The largest timestamp that anybody read at, and the locks that are under way into the log. One a store, for all threads;
-/// each call is one step, and none waits for anything but others of them.
+/// Tracks `max_ts` and the in-memory locks of prewrites that are not yet applied.
+///
+/// Each store has one instance, shared by all threads. Every method is atomic and blocks only on
+/// the internal mutex.
 #[derive(Debug, Default)]
 pub struct Concurrency {
     shared: Mutex<Shared>,
@@ -38,17 +42,18 @@ struct Shared {
 }
 
 impl Concurrency {
-    /// Nobody read, nothing is under way.
+    /// Creates an instance with a zero `max_ts` and no locks.
     pub fn new() -> Concurrency {
         Concurrency::default()
     }
 
-    /// The largest timestamp that anybody read at.
+    /// Returns the highest read timestamp seen so far.
     pub fn max_ts(&self) -> TimeStamp {
         self.shared().max_ts
     }
 
-    /// Somebody reads at `ts`: no transaction may commit at or below it from now on. "The newest" says nothing.
+    /// Records a read at `ts`, so that all commit timestamps chosen later are above it. Ignores
+    /// `TimeStamp::MAX`, which means "read the latest version".
     pub fn raise_max_ts(&self, ts: TimeStamp) {
         if ts != TimeStamp::MAX {
             let mut shared = self.shared();
@@ -56,7 +61,8 @@ impl Concurrency {
         }
     }
 
-    /// Whether `read` may read the user's key: [`KeyError`] if a lock that is under way is in the way.
+    /// Checks whether `read` may read the user key `key`. Returns a [`KeyError`] if an in-memory
+    /// lock blocks the read.
     pub fn check_key(&self, key: &Bytes, read: &Read<'_>) -> Result<(), KeyError> {
         let shared = self.shared();
         if shared.locks.is_empty() {
@@ -68,12 +74,14 @@ impl Concurrency {
         }
     }
 
-    /// Like [`check_key`](Concurrency::check_key) for the user's keys of `range`; the first lock in the way.
+    /// Like [`check_key`](Concurrency::check_key), but for a range of user keys. Reports the first
+    /// blocking lock.
     pub fn check_range(&self, range: &KeyRange, read: &Read<'_>) -> Result<(), KeyError> {
         self.check_ranges(std::slice::from_ref(range), read)
     }
 
-    /// The same for several ranges. There may be thousands: what is looked through are the locks.
+    /// Like [`check_range`](Concurrency::check_range), but for several ranges. Iterates over the
+    /// locks rather than the ranges, because there may be thousands of ranges.
     pub fn check_ranges(&self, ranges: &[KeyRange], read: &Read<'_>) -> Result<(), KeyError> {
         if self.is_empty() {
             return Ok(());
@@ -100,8 +108,9 @@ impl Concurrency {
         inside.try_for_each(|(key, lock)| judge(key, lock, read))
     }
 
-    /// The first lock under way of a transaction that started at or before `max_version` on a user's key of `range`:
-    /// what a listing of locks must not miss.
+    /// Returns a `Locked` error for the first in-memory lock in the user key range `range` whose
+    /// start timestamp is at most `max_version`. A lock scan uses this check to avoid missing locks
+    /// that are not yet applied.
     pub fn check_no_lock(&self, range: &KeyRange, max_version: TimeStamp) -> Result<(), KeyError> {
         match self.shared().in_range(range).find(|(_, lock)| lock.start_ts <= max_version) {
             None => Ok(()),
@@ -109,8 +118,9 @@ impl Concurrency {
         }
     }
 
-    /// The stored keys of `range` with locks under way that may be committed at or below `ts`, and up to where each is not.
-    /// When `max_ts` was raised to `ts` before, there will be no others.
+    /// Returns the encoded keys in `range` whose in-memory locks may commit at or below `ts`. Each
+    /// key comes with the highest timestamp at which its lock is known not to commit. If `max_ts`
+    /// was already raised to `ts`, no further such locks can appear.
     pub fn open_at(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(Bytes, TimeStamp)> {
         let shared = self.shared();
         let from = (Bound::Included(range.start.clone()), Bound::Unbounded);
@@ -120,10 +130,11 @@ impl Concurrency {
             .collect()
     }
 
-    /// A lock is under way: the one that `choose` makes of `max_ts`, in the same step. The caller has the latch of `key`.
+    /// Calls `choose` with the current `max_ts` and atomically inserts the resulting lock into the
+    /// lock table. The caller must hold the latch of `key`.
     ///
     /// # Errors
-    /// Those of `choose`; nothing is under way then.
+    /// Returns the error from `choose`, in which case no lock is inserted.
     pub(crate) fn publish<E>(
         &self,
         key: &Key,
@@ -137,8 +148,8 @@ impl Concurrency {
         Ok(lock)
     }
 
-    /// Locks have arrived, or never will: `keys` are those of an answer
-    /// ([`PrewriteAnswer::memory_locks`](crate::commands::PrewriteAnswer::memory_locks)).
+    /// Removes in-memory locks once their prewrite has been applied or has failed. `keys` comes
+    /// from [`PrewriteResponse::memory_locks`](crate::commands::PrewriteResponse::memory_locks).
     pub fn release(&self, keys: &[Bytes]) {
         let mut shared = self.shared();
         for key in keys {
@@ -146,18 +157,18 @@ impl Concurrency {
         }
     }
 
-    /// How many locks are under way.
+    /// Returns the number of in-memory locks.
     pub fn len(&self) -> usize {
         self.shared().locks.len()
     }
 
-    /// Whether no lock is under way.
+    /// Returns true if there are no in-memory locks.
     pub fn is_empty(&self) -> bool {
         self.shared().locks.is_empty()
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        // Nothing panics between two changes that belong together.
+        // Poisoning is harmless, because no code can panic partway through an update.
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -176,7 +187,8 @@ impl Shared {
 fn judge(key: &Key, lock: &Lock, read: &Read<'_>) -> Result<(), KeyError> {
     match read.judge(key, lock)? {
         LockVerdict::Pass => Ok(()),
-        // The snapshot may not have what there is to be read through: the reader comes back in a moment.
+        // The snapshot may not contain this lock yet, so the reader cannot read through it and must
+        // retry.
         LockVerdict::ReadThrough => Err(KeyError::locked(lock.info(key))),
     }
 }

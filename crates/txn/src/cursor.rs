@@ -1,10 +1,12 @@
-//! A walk over a range, pair by pair, in both directions.
+//! An MVCC cursor that iterates over a key range, forward or in reverse.
 //!
-//! Two cursors of the engine go over the range: one over the locks, one over the commit records. The next key is the nearer
-//! of both, so that a key that has only a lock is found too.
+//! The cursor merges two engine iterators, one over the `lock` column family and one over `write`.
+//! The next key is whichever comes first, so a key that has a lock but no write record is found
+//! too.
 //!
-//! Mostly no lock is near, and the newest record of a key is the one that is seen. Such a pair is lent from where it lies,
-//! and nothing is allocated for it (`glance`). Everything else takes a closer look (`look`).
+//! Usually a key is unlocked and its newest write record is the visible one. The fast path
+//! (`read_fast`) handles this case without allocating, by borrowing the value from the iterator.
+//! All other cases take the slow path (`read_slow`).
 
 use std::{cmp::Ordering, fmt, mem};
 
@@ -21,57 +23,58 @@ use crate::{
     write::{Write, WriteKind},
 };
 
-/// How many steps a cursor goes before it seeks: most keys have few versions, and a step is far cheaper.
+/// The number of steps an iterator takes before falling back to a seek. Most keys have few
+/// versions, and a step is much cheaper than a seek.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// How a cursor goes over its range.
+/// Options for a [`Cursor`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CursorOptions {
-    /// From the end of the range to its start.
+    /// Iterates from the end of the range to its start.
     pub reverse: bool,
-    /// Leave the values out. Locks are minded nevertheless.
+    /// Omits the values. Locks are still checked.
     pub key_only: bool,
 }
 
-/// The pairs of a range, as a read sees them.
+/// Iterates over the key/value pairs in a range that are visible to a [`Read`].
 pub struct Cursor<'a> {
     read: Read<'a>,
     snapshot: &'a dyn Snapshot,
     options: CursorOptions,
-    /// The range, as it is stored.
+    /// The range in encoded keys.
     range: KeyRange,
-    /// `None`: they are minded elsewhere.
+    /// The lock iterator, or `None` if the caller checks locks itself.
     locks: Option<Box<dyn Iter>>,
     records: Box<dyn Iter>,
-    /// A cursor over the long values, from the second one on.
+    /// An iterator over the `default` column family, created when the second long value is needed.
     values: Option<Box<dyn Iter>>,
     has_long: bool,
-    /// Where the last one lies.
+    /// The versioned key of the long value that was loaded last.
     stored: Vec<u8>,
-    /// The key that was looked at last, as it is stored.
+    /// The encoded form of the key that was visited last.
     encoded: Vec<u8>,
-    /// Whether the cursor over the records is still at that key, on its newest one.
+    /// True if the `records` iterator is still on the newest write record of the `encoded` key.
     is_at_newest: bool,
-    /// The current pair.
+    /// The user key of the current pair.
     key: Vec<u8>,
     value: Value,
     copied: Vec<u8>,
 }
 
-/// Where the value of the current pair is.
+/// The location of the current pair's value.
 #[derive(Debug)]
 enum Value {
-    /// The last so many bytes of the record under the cursor.
+    /// The last N bytes of the write record under the `records` iterator.
     InRecord(usize),
-    /// In `copied`: the cursor has moved on.
+    /// In the `copied` buffer, because the `records` iterator has already advanced.
     Copied,
-    /// Under the cursor over the long values.
+    /// Under the `values` iterator.
     Beside,
-    /// One that took a closer look, or a long one alone.
+    /// An owned value, from the slow path or from a point lookup of a long value.
     Shared(Bytes),
 }
 
-/// Which of the two cursors are at the next key.
+/// Identifies the iterators that are positioned on the next key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     Lock,
@@ -80,10 +83,11 @@ enum Next {
 }
 
 impl<'a> Read<'a> {
-    /// Goes over the pairs of the user's keys in `range` that exist at the version.
+    /// Returns a cursor over the pairs in the user key range `range` that exist at the read
+    /// timestamp.
     ///
     /// # Errors
-    /// The engine failed, or has damaged records.
+    /// Returns an error if the engine fails or a record is corrupt.
     pub fn cursor(
         &self,
         snapshot: &'a dyn Snapshot,
@@ -94,7 +98,7 @@ impl<'a> Read<'a> {
         Ok(Cursor { locks: Some(locks), ..self.cursor_past_locks(snapshot, range, options)? })
     }
 
-    /// The same as if there were no locks.
+    /// Like [`cursor`](Read::cursor), but ignores locks.
     pub(crate) fn cursor_past_locks(
         &self,
         snapshot: &'a dyn Snapshot,
@@ -123,16 +127,19 @@ impl<'a> Read<'a> {
 }
 
 impl Cursor<'_> {
-    /// The next pair, which is there until the next call: the user's key and its value. `None` at the end.
+    /// Returns the next user key and its value, or `None` at the end of the range. The slices are
+    /// valid until the next call.
     ///
     /// # Errors
-    /// [`Error::Key`] if a lock or a conflict is in the way: the next call goes on behind that key. All others are final.
-    #[allow(clippy::should_implement_trait, reason = "an iterator can't lend")]
+    /// Returns [`Error::Key`] if a lock or a write conflict blocks a key, in which case the next
+    /// call continues after that key. Any other error ends the scan.
+    #[allow(clippy::should_implement_trait, reason = "Iterator cannot yield borrowed items")]
     pub fn next(&mut self) -> Result<Option<(&[u8], &[u8])>> {
         if self.advance()? { Ok(Some((&self.key, self.value()))) } else { Ok(None) }
     }
 
-    /// Moves to the next pair; `false` at the end. Errors are those of [`next`](Cursor::next).
+    /// Advances to the next pair, and returns false at the end of the range. Fails like
+    /// [`next`](Cursor::next).
     pub(crate) fn advance(&mut self) -> Result<bool> {
         loop {
             if mem::take(&mut self.is_at_newest) {
@@ -155,7 +162,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// The current pair, to keep.
+    /// Returns the current pair as owned data.
     pub(crate) fn pair(&self) -> KvPair {
         let value = match (&self.value, &self.values) {
             (Value::Shared(value), _) => value.clone(),
@@ -178,7 +185,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// Which cursors are at the nearer key.
+    /// Determines which iterators are on the next key in scan order.
     fn find_next(&self) -> Result<Option<Next>> {
         let Some(locks) = self.locks.as_ref().filter(|locks| locks.valid()) else {
             return Ok(self.records.valid().then_some(Next::Records));
@@ -194,7 +201,9 @@ impl Cursor<'_> {
         }))
     }
 
-    /// Whether the key under the cursor exists, if its newest record says so, and where its value is. `None`: who knows.
+    /// Reads an unlocked key on the forward fast path, using only its newest write record. Returns
+    /// whether the key exists and, if so, makes it the current pair. Returns `None` if the slow
+    /// path is needed.
     fn glance(&mut self) -> Result<Option<bool>> {
         let (encoded, commit_ts) = cut(self.records.key())?;
         if self.read.version < commit_ts {
@@ -219,14 +228,16 @@ impl Cursor<'_> {
         Ok(Some(true))
     }
 
-    /// The same from the other side: the oldest record of the key comes first, and the last one that is seen counts. The
-    /// cursor leaves the key.
+    /// Reads an unlocked key on the reverse fast path, and moves the iterator past the key. Records
+    /// arrive oldest first, so the last visible put or delete wins. Returns `None` if the slow path
+    /// is needed.
     fn glance_back(&mut self) -> Result<Option<bool>> {
         if self.read.checks_for_newer() {
             return Ok(None);
         }
         replace(&mut self.encoded, cut(self.records.key())?.0);
-        // Of a put: the transaction, if the value is a long one.
+        // `Some` if the latest visible change is a put. The inner value is its `start_ts` if the
+        // put has a long value.
         let mut put: Option<Option<TimeStamp>> = None;
         for _ in 0..STEPS_BEFORE_SEEK {
             if cut(self.records.key())?.1 <= self.read.version {
@@ -256,7 +267,8 @@ impl Cursor<'_> {
         Ok(None)
     }
 
-    /// Finds out everything about the next key, and leaves it: whether it exists, and its value.
+    /// Reads the next key on the slow path, and moves the iterators past it. Returns whether the
+    /// key exists and, if so, makes it the current pair.
     fn look(&mut self, next: Next) -> Result<bool> {
         let (has_lock, has_records) = (next != Next::Records, next != Next::Lock);
         let (key, lock) = match self.locks.as_mut().filter(|_| has_lock) {
@@ -272,7 +284,8 @@ impl Cursor<'_> {
         match (has_records, self.options.reverse) {
             (false, _) => {}
             (true, false) => self.pass_versions()?,
-            // Every record of the key is behind the bare key, and no record has it.
+            // All versions of the key sort after the unversioned key, so this seek lands on the
+            // previous key.
             (true, true) => drop(self.records.seek_for_prev(&self.encoded)?),
         }
         let Some(value) = value? else { return Ok(false) };
@@ -281,7 +294,7 @@ impl Cursor<'_> {
         Ok(true)
     }
 
-    /// The value of `key`, or why it can't be read.
+    /// Returns the visible value of `key`, or an error if a lock or a conflict blocks the read.
     fn value_of(
         &mut self,
         key: &Key,
@@ -310,7 +323,8 @@ impl Cursor<'_> {
         }
     }
 
-    /// The change of `key` that the read sees. The cursor is at a record of `key`.
+    /// Returns the put or delete of `key` that is visible to the read. The `records` iterator must
+    /// be on a version of `key`.
     fn change(&mut self, key: &Key) -> Result<Option<Write>> {
         if self.read.checks_for_newer() {
             let mut found = self.records.seek(&key.at(TimeStamp::MAX))?;
@@ -337,7 +351,7 @@ impl Cursor<'_> {
         Ok(None)
     }
 
-    /// Moves the cursor to the newest record of `key` at or below the version.
+    /// Moves the `records` iterator to the newest version of `key` at or below the read timestamp.
     fn find_version(&mut self, key: &Key) -> Result<bool> {
         let wanted = key.at(self.read.version);
         if !self.options.reverse {
@@ -351,7 +365,7 @@ impl Cursor<'_> {
         Ok(self.records.seek(&wanted)?)
     }
 
-    /// The record under the cursor, if it is one of `key`.
+    /// Returns the write record under the iterator if it belongs to `key`.
     fn record_of(&self, key: &Key, found: bool) -> Result<Option<(TimeStamp, Write)>> {
         if !found || !self.records.key().starts_with(key.encoded()) {
             return Ok(None);
@@ -359,17 +373,18 @@ impl Cursor<'_> {
         current_record(self.records.as_ref(), found)
     }
 
-    /// Moves the cursor forward past the records of the key that was looked at last.
+    /// Moves the `records` iterator forward past all versions of the key that was visited last.
     fn pass_versions(&mut self) -> Result<()> {
         pass_versions(&mut *self.records, &self.encoded)
     }
 
-    /// Whether the cursor is at a record of the key that was looked at last. (No stored key begins with another one.)
+    /// Returns true if the `records` iterator is on a version of the key that was visited last. A
+    /// prefix match is enough, because no encoded key is a prefix of another.
     fn is_at_version(&self) -> bool {
         is_at(&*self.records, &self.encoded)
     }
 
-    /// Reads the user's key out of the stored one.
+    /// Decodes `self.encoded` into the user key `self.key`.
     fn decode_key(&mut self) -> Result<()> {
         match types::key::decode_into(&self.encoded, &mut self.key) {
             Some(read) if read == self.encoded.len() => Ok(()),
@@ -377,8 +392,9 @@ impl Cursor<'_> {
         }
     }
 
-    /// The long value that a transaction has given to the current key. They lie in the order of their keys: from the second one
-    /// on the next is mostly a step away.
+    /// Loads the long value that transaction `start_ts` wrote to the current key. The first long
+    /// value uses a point lookup. Later ones use an iterator, because values are sorted by key and
+    /// the next one is usually one step away.
     fn load(&mut self, start_ts: TimeStamp) -> Result<Value> {
         replace(&mut self.stored, &self.encoded);
         self.stored.extend_from_slice(&layout::version(start_ts).to_be_bytes());
@@ -402,7 +418,8 @@ impl fmt::Debug for Cursor<'_> {
     }
 }
 
-/// A cursor at the first record of a range, as it is stored; from its end: at the last one.
+/// Returns an iterator positioned on the first entry of the encoded range `stored`, or on the last
+/// entry if `reverse` is set.
 pub(crate) fn first(
     snapshot: &dyn Snapshot,
     family: Family,
@@ -420,7 +437,7 @@ pub(crate) fn first(
     Ok(iter)
 }
 
-/// The lock of `key` under a cursor, which moves on.
+/// Decodes the lock of `key` under the iterator, then advances the iterator.
 fn take_lock(locks: &mut dyn Iter, key: &Key, reverse: bool) -> Result<Lock> {
     let lock = decode_lock(key.encoded(), locks.value())?;
     if !reverse {
@@ -431,12 +448,12 @@ fn take_lock(locks: &mut dyn Iter, key: &Key, reverse: bool) -> Result<Lock> {
     Ok(lock)
 }
 
-/// Whether a cursor is at a record of `key`, as it is stored.
+/// Returns true if the iterator is on a version of the encoded key `key`.
 pub(crate) fn is_at(records: &dyn Iter, key: &[u8]) -> bool {
     records.valid() && records.key().starts_with(key)
 }
 
-/// Moves a cursor forward past the records of `key`, as it is stored.
+/// Moves the iterator forward past all versions of the encoded key `key`.
 pub(crate) fn pass_versions(records: &mut dyn Iter, key: &[u8]) -> Result<()> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if !is_at(records, key) {
@@ -448,13 +465,13 @@ pub(crate) fn pass_versions(records: &mut dyn Iter, key: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Cuts the stored key of a record.
+/// Splits the key of a write record into the encoded user key and the commit timestamp.
 pub(crate) fn cut(stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
     layout::split_version(stored)
-        .ok_or_else(|| corrupt(stored, DecodeError::Invalid("timestamp behind the key")))
+        .ok_or_else(|| corrupt(stored, DecodeError::Invalid("timestamp suffix of key")))
 }
 
-/// The record under a cursor, where it lies.
+/// Decodes the write record under the iterator without copying its value.
 pub(crate) fn view(records: &dyn Iter) -> Result<Write<&[u8]>> {
     Write::view(records.value()).map_err(|source| corrupt(records.key(), source))
 }
@@ -463,13 +480,14 @@ fn corrupt(stored: &[u8], source: DecodeError) -> Error {
     Error::Corrupt { cf: Cf::Write, key: Bytes::copy_from_slice(stored), source }
 }
 
-/// Fills a buffer anew.
+/// Replaces the contents of `buffer` with `bytes`, reusing the allocation.
 pub(crate) fn replace(buffer: &mut Vec<u8>, bytes: &[u8]) {
     buffer.clear();
     buffer.extend_from_slice(bytes);
 }
 
-/// Moves a cursor to `key`, which mostly is near in its direction. Whether it is there.
+/// Moves the iterator to `key`, and returns true if the key exists. Tries a few steps before
+/// seeking, because the key is usually just ahead.
 fn find(iter: &mut dyn Iter, key: &[u8], reverse: bool) -> Result<bool> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if !iter.valid() {

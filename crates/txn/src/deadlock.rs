@@ -1,8 +1,8 @@
-//! Who waits for whom, in the whole cluster, and whether that is a circle.
+//! Deadlock detection on a cluster-wide wait-for graph.
 //!
-//! One store keeps this graph (who leads the region with the first key); every request that waits for a lock, on any
-//! store, is an edge of it. The edge that would close a circle is refused: its transaction is told, and gives up. Edges
-//! that nobody takes back, since their store is gone, end by themselves.
+//! The store that leads the first region maintains the graph. Every request that waits for a lock,
+//! on any store, adds an edge. An edge that would close a cycle is rejected, and its transaction
+//! gets a deadlock error. Edges expire, so a failed store cannot leave stale edges behind forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,44 +10,48 @@ use types::{Bytes, TimeStamp};
 
 use crate::{KeyError, WaitFor};
 
-/// Milliseconds after which an edge is forgotten: longer than anybody waits before it asks again.
+/// The lifetime of an edge in milliseconds. It is longer than any lock wait lasts before the
+/// request is retried.
 const EDGE_LASTS: u64 = 10_000;
 
-/// Milliseconds between two looks for edges that have ended.
+/// The interval between sweeps for expired edges, in milliseconds.
 const SWEEP_EVERY: u64 = 1_000;
 
-/// Edges that are kept at most. More are not recorded, and their circles end by the time-outs of who waits.
+/// The maximum number of edges. Further edges are dropped, so a deadlock that involves them is
+/// broken only by a lock wait timeout.
 const EDGES_MAX: usize = 100_000;
 
-/// The graph.
+/// The wait-for graph of the deadlock detector.
 #[derive(Debug, Default)]
 pub struct Deadlocks {
-    /// For each transaction that waits: for whom, over which keys of the user, and since when.
+    /// The edges, indexed by waiting transaction, then by lock holder, then by user key.
     waits: BTreeMap<TimeStamp, BTreeMap<TimeStamp, BTreeMap<Bytes, Wait>>>,
     edges: usize,
-    /// When old edges were last looked for.
+    /// The time of the last sweep for expired edges, in milliseconds.
     swept: u64,
 }
 
 /// The attributes of one edge.
 #[derive(Debug)]
 struct Wait {
-    /// When the wait began, in milliseconds.
+    /// The time at which the wait started, in milliseconds.
     since: u64,
     tag: Bytes,
 }
 
-/// A circle that a new edge would have closed.
+/// A wait-for cycle that a new edge would have closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Circle {
-    /// The edges, from whom the new one waits for on; the new one is the last.
+    /// The edges of the cycle, starting at the transaction that the new edge waits for. The new
+    /// edge comes last.
     pub chain: Vec<WaitFor>,
-    /// The user's key over which somebody waits for who asked.
+    /// The user key that the requesting transaction holds and that another transaction in the cycle
+    /// waits for.
     pub key: Bytes,
 }
 
 impl Circle {
-    /// The error for who would have closed the circle with `edge`.
+    /// Converts the cycle into the deadlock error for the transaction that tried to add `edge`.
     pub fn into_error(self, edge: &WaitFor) -> KeyError {
         KeyError::Deadlock {
             lock_ts: edge.wait_for_ts,
@@ -59,13 +63,13 @@ impl Circle {
 }
 
 impl Deadlocks {
-    /// Nobody waits.
+    /// Creates an empty graph.
     pub fn new() -> Deadlocks {
         Deadlocks::default()
     }
 
-    /// Somebody begins to wait, at the time `now` in milliseconds. If that closes a circle it must not: the edge is not
-    /// kept then.
+    /// Adds `edge` at time `now`, in milliseconds. If the edge would close a cycle, returns the
+    /// cycle and does not add the edge.
     pub fn wait(&mut self, edge: WaitFor, now: u64) -> Option<Circle> {
         if self.swept + SWEEP_EVERY <= now {
             self.swept = now;
@@ -86,7 +90,7 @@ impl Deadlocks {
         None
     }
 
-    /// Somebody waits no longer.
+    /// Removes an edge whose wait has ended.
     pub fn forget(&mut self, edge: &WaitFor) {
         let Some(waits) = self.waits.get_mut(&edge.start_ts) else { return };
         let Some(keys) = waits.get_mut(&edge.wait_for_ts) else { return };
@@ -99,13 +103,13 @@ impl Deadlocks {
         }
     }
 
-    /// A transaction waits for nobody any more.
+    /// Removes all outgoing edges of transaction `start_ts`.
     pub fn forget_txn(&mut self, start_ts: TimeStamp) {
         let waits = self.waits.remove(&start_ts).unwrap_or_default();
         self.edges -= waits.values().map(BTreeMap::len).sum::<usize>();
     }
 
-    /// All edges.
+    /// Returns all edges.
     pub fn edges(&self) -> Vec<WaitFor> {
         let mut edges = Vec::with_capacity(self.edges);
         for (start_ts, waits) in &self.waits {
@@ -121,13 +125,13 @@ impl Deadlocks {
         edges
     }
 
-    /// How `from` waits for `to`, by way of others or not, over edges that are no older than `since`; nothing, if it does
-    /// not. Who waits for itself does.
+    /// Returns a path from `from` to `to` that uses only edges added at or after `since`, or `None`
+    /// if there is none. The path from a transaction to itself is empty.
     fn path(&self, from: TimeStamp, to: TimeStamp, since: u64) -> Option<Vec<WaitFor>> {
         if from == to {
             return Some(Vec::new());
         }
-        // The edge by which each transaction was reached.
+        // Maps each visited transaction to the edge through which the search reached it.
         let mut reached: BTreeMap<TimeStamp, WaitFor> = BTreeMap::new();
         let mut left = vec![from];
         let mut seen = BTreeSet::from([from]);
@@ -173,8 +177,8 @@ fn walk_back(reached: &BTreeMap<TimeStamp, WaitFor>, mut to: TimeStamp) -> Vec<W
     chain
 }
 
-/// A number for a key, as deadlock errors carry one (FarmHash's `Fingerprint64`). Clients compare it with their own keys: a
-/// statement that has locked the key itself is repeated.
+/// Returns the key hash used in deadlock errors (FarmHash `Fingerprint64`). Clients compare it with
+/// the hashes of their own keys, and retry a statement if that statement locked the key.
 pub fn key_hash(key: &[u8]) -> u64 {
     farmhash::fingerprint64(key)
 }
@@ -197,13 +201,14 @@ mod tests {
         assert_eq!(graph.wait(edge(2, 4, "x"), 0), None);
         let circle = graph.wait(edge(3, 1, "c"), 0).unwrap();
         assert_eq!(circle.chain, [edge(1, 2, "a"), edge(2, 3, "b"), edge(3, 1, "c")]);
-        assert_eq!(circle.key, "b", "over it 2 waits for 3");
-        assert_eq!(graph.edges().len(), 3, "the last edge is not there");
+        assert_eq!(circle.key, "b", "transaction 2 should be waiting for 3 on key b");
+        assert_eq!(graph.edges().len(), 3, "the rejected edge must not be stored");
         graph.forget(&edge(2, 3, "b"));
         assert_eq!(graph.wait(edge(3, 1, "c"), 0), None);
     }
 
-    /// What client-go makes of as many letters k.
+    /// The expected hashes are those that client-go computes for the letter `k` repeated `length`
+    /// times.
     #[test]
     fn a_key_has_the_number_that_clients_give_it() {
         for (length, number) in [
@@ -244,7 +249,8 @@ mod tests {
         assert_eq!(graph.edges(), [edge(2, 1, "b"), edge(3, 4, "c")]);
     }
 
-    /// Random edges: the graph never has a circle, and refuses no edge without one.
+    /// Adds random edges, and checks that an edge is rejected if and only if it would close a
+    /// cycle.
     #[test]
     fn the_graph_has_no_circle_and_refuses_nothing_else() {
         let mut state = 0x9e37_79b9_u64;

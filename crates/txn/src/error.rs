@@ -1,7 +1,8 @@
-//! What a command or a read may answer instead of what was asked for.
+//! Errors returned by commands and reads.
 //!
-//! A [`KeyError`] is about the state of a key and belongs into the answer: the client reacts to it. The other errors
-//! are about the store. User's keys stand in errors as the user has them.
+//! A [`KeyError`] describes the state of a key. It is sent to the client in the response, and the
+//! client acts on it. All other errors indicate a problem with the store. User keys in errors are
+//! not encoded.
 
 use types::{Bytes, Cf, TimeStamp, codec::DecodeError, key};
 
@@ -10,278 +11,293 @@ use crate::lock::LockKind;
 /// The result of a command or a read.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a command did not do what was asked for.
+/// An error from a command or a read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The engine failed.
+    /// The storage engine returned an error.
     #[error(transparent)]
     Engine(#[from] engine::Error),
-    /// A record does not read.
-    #[error("a record of column family {cf} under {} does not read: {source}", key::display(key))]
+    /// A stored record cannot be decoded.
+    #[error("corrupt record in column family {cf} at key {}: {source}", key::display(key))]
     Corrupt {
-        /// Where it lies.
+        /// The column family that contains the record.
         cf: Cf,
-        /// The stored key.
+        /// The key of the record, as stored in the engine.
         key: Bytes,
-        /// What is wrong with it.
+        /// The decoding error.
         source: DecodeError,
     },
-    /// A commit record says that there is a value, and there is none.
-    #[error("the value of {} as of {start_ts} is missing", key::display(key))]
+    /// A put refers to a value that is missing from the `default` column family.
+    #[error("missing value for key {} written by transaction {start_ts}", key::display(key))]
     ValueMissing {
-        /// The user's key.
+        /// The user key.
         key: Bytes,
-        /// The transaction that wrote it.
+        /// The start timestamp of the transaction that wrote the value.
         start_ts: TimeStamp,
     },
-    /// The state of a key is against it.
+    /// The request failed because of the state of a key, such as a lock or a write conflict.
     #[error(transparent)]
     Key(#[from] KeyError),
 }
 
-/// A lock, as clients see it.
+/// The description of a lock that is sent to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockInfo {
-    /// The user's key.
+    /// The locked user key.
     pub key: Bytes,
-    /// The user's key where the transaction is decided.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction (`lock_version` on the wire).
+    /// The transaction's start timestamp (`lock_version` on the wire).
     pub start_ts: TimeStamp,
-    /// Milliseconds; zero asks the client to resolve at once.
+    /// The lock's TTL in milliseconds. Zero tells the client to resolve the lock immediately.
     pub ttl: u64,
-    /// What the transaction is going to do.
+    /// The operation that the transaction intends to perform on the key.
     pub kind: LockKind,
-    /// About how many keys it has.
+    /// The approximate number of keys in the transaction.
     pub txn_size: u64,
-    /// As of when it was locked; zero for optimistic transactions.
+    /// The timestamp at which a pessimistic transaction locked the key. Zero for optimistic
+    /// transactions.
     pub for_update_ts: TimeStamp,
-    /// The transaction does not commit below this.
+    /// The lowest timestamp at which the transaction may commit.
     pub min_commit_ts: TimeStamp,
-    /// Whether it is committed as soon as all keys are prewritten.
+    /// True if the transaction uses async commit.
     pub use_async_commit: bool,
-    /// All other keys, on the primary of a transaction with asynchronous commit.
+    /// The transaction's secondary keys. Set only on the primary lock of an async-commit
+    /// transaction.
     pub secondaries: Vec<Bytes>,
-    /// For how many milliseconds it is known to have been there as it is; zero: that is not known.
+    /// How long the lock is known to have been unchanged, in milliseconds. Zero if unknown.
     pub unchanged_ms: u64,
 }
 
 impl LockInfo {
-    /// Bytes of its keys: what it takes in an answer, but for a few numbers.
+    /// Returns the total length of the keys in this lock, which approximates its size in a
+    /// response.
     pub(crate) fn size(&self) -> usize {
         let secondaries: usize = self.secondaries.iter().map(Bytes::len).sum();
         self.key.len() + self.primary.len() + secondaries
     }
 }
 
-/// Why there was a write conflict.
+/// The cause of a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConflictReason {
-    /// An optimistic transaction met a newer version.
+    /// An optimistic prewrite found a version newer than its `start_ts`.
     Optimistic,
-    /// A pessimistic lock met a newer version than the one it was asked for.
+    /// A pessimistic lock request found a version newer than its `for_update_ts`.
     PessimisticRetry,
-    /// The transaction was rolled back before.
+    /// The transaction has already been rolled back.
     SelfRolledBack,
-    /// A read that must not miss anything newer met something newer.
+    /// A read with `RcCheckTs` isolation found a newer version or a lock.
     RcCheckTs,
-    /// A check for uniqueness that was put off until the prewrite met a newer version.
+    /// A uniqueness check that was deferred to the prewrite found a newer version.
     LazyUniquenessCheck,
-    /// A key of a pessimistic transaction that it had not locked has a newer version.
+    /// A pessimistic transaction prewrote a key that it had not locked, and the key has a newer
+    /// version.
     NotLockedKeyConflict,
 }
 
-/// What a client claims about a key before its transaction.
+/// A client's assertion about whether a key existed before the transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Assertion {
-    /// Nothing.
+    /// No assertion.
     #[default]
     None,
-    /// It exists.
+    /// The key must exist.
     Exist,
-    /// It does not exist.
+    /// The key must not exist.
     NotExist,
 }
 
-/// One edge of a deadlock: who waits for whom.
+/// An edge in the wait-for graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitFor {
-    /// The transaction that waits.
+    /// The start timestamp of the waiting transaction.
     pub start_ts: TimeStamp,
-    /// The transaction that it waits for.
+    /// The start timestamp of the transaction that holds the lock.
     pub wait_for_ts: TimeStamp,
-    /// The user's key that it wants.
+    /// The user key that the waiting transaction wants to lock.
     pub key: Bytes,
     /// The resource group tag of the waiting request. TiDB identifies the SQL statement by it.
     pub tag: Bytes,
 }
 
-/// The state of a key is against a command or a read.
+/// An error caused by the state of a key, which is reported to the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// Another transaction has it. The client waits, or resolves the lock.
-    #[error("{} is locked by transaction {}", key::display(&.0.key), .0.start_ts)]
+    /// Another transaction has locked the key. The client either waits or resolves the lock.
+    #[error("key {} is locked by transaction {}", key::display(&.0.key), .0.start_ts)]
     Locked(Box<LockInfo>),
-    /// Somebody wrote it since. The client begins anew.
+    /// Another transaction wrote the key after this one took its snapshot. The client must retry.
     #[error(
-        "{} was written at {conflict_commit_ts} by transaction {conflict_start_ts}, {start_ts} conflicts ({reason:?})",
+        "transaction {start_ts} conflicts with transaction {conflict_start_ts} on key {} (conflict_commit_ts {conflict_commit_ts}, reason {reason:?})",
         key::display(key)
     )]
     WriteConflict {
-        /// The transaction that lost.
+        /// The start timestamp of the failed transaction.
         start_ts: TimeStamp,
-        /// The transaction that won.
+        /// The start timestamp of the conflicting transaction.
         conflict_start_ts: TimeStamp,
-        /// When it committed; zero if it is not known to have.
+        /// The commit timestamp of the conflicting transaction, or zero if it is not known to have
+        /// committed.
         conflict_commit_ts: TimeStamp,
-        /// The user's key.
+        /// The user key on which the conflict occurred.
         key: Bytes,
-        /// The primary of the transaction that lost.
+        /// The primary key of the failed transaction.
         primary: Bytes,
-        /// How they met.
+        /// The cause of the conflict.
         reason: ConflictReason,
     },
-    /// A key that must not exist does.
-    #[error("{} exists already", key::display(key))]
+    /// The request requires the key to be absent, but the key exists.
+    #[error("key {} already exists", key::display(key))]
     AlreadyExist {
-        /// The user's key.
+        /// The user key.
         key: Bytes,
     },
-    /// Transactions wait for each other.
-    #[error("transaction {lock_ts} on {} waits for this one", key::display(lock_key))]
+    /// Waiting for the lock would cause a deadlock.
+    #[error("deadlock detected while waiting for transaction {lock_ts} on key {}", key::display(lock_key))]
     Deadlock {
-        /// The transaction that has the lock.
+        /// The start timestamp of the transaction that holds the lock.
         lock_ts: TimeStamp,
-        /// The user's key.
+        /// The user key that the request tried to lock.
         lock_key: Bytes,
-        /// A hash of the key over which the circle was closed.
+        /// The hash of the key that the requesting transaction holds and another transaction in the
+        /// cycle waits for.
         deadlock_key_hash: u64,
-        /// The whole circle.
+        /// The edges of the wait-for cycle.
         wait_chain: Vec<WaitFor>,
     },
-    /// A reader pushed the transaction; it has to commit later than it asked for.
+    /// The commit timestamp is below the lock's `min_commit_ts`, which a reader has pushed forward.
+    /// The client must retry with a later timestamp.
     #[error(
-        "{} can't be committed at {attempted_commit_ts}, only from {min_commit_ts} on",
+        "cannot commit key {} at {attempted_commit_ts}: min_commit_ts is {min_commit_ts}",
         key::display(key)
     )]
     CommitTsExpired {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// When it wanted to commit.
+        /// The rejected commit timestamp.
         attempted_commit_ts: TimeStamp,
-        /// The user's key, byte for byte: clients compare it with their primary.
+        /// The user key. It must be exact, because clients compare it with their primary key.
         key: Bytes,
-        /// From when on it may.
+        /// The lowest timestamp at which the transaction may commit.
         min_commit_ts: TimeStamp,
     },
-    /// Neither lock nor record of the transaction is there.
-    #[error("transaction {start_ts} is not known at {}", key::display(primary))]
+    /// The key has neither a lock nor a write record of the transaction.
+    #[error("transaction {start_ts} not found at primary key {}", key::display(primary))]
     TxnNotFound {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The user's key that was asked.
+        /// The primary key that was checked.
         primary: Bytes,
     },
-    /// A commit found no lock of its own. Retryable on the wire.
-    #[error("{} has no lock of transaction {start_ts} to commit", key::display(key))]
+    /// A commit did not find the transaction's lock on the key. Sent to clients as a `retryable`
+    /// error.
+    #[error("cannot commit key {}: lock of transaction {start_ts} not found", key::display(key))]
     TxnLockNotFound {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The user's key.
+        /// The user key.
         key: Bytes,
     },
-    /// The timestamp that the store had to choose is above the one allowed.
-    #[error("transaction {start_ts} could commit only at {min_commit_ts}, later than allowed")]
+    /// The commit timestamp computed by the store exceeds the request's `max_commit_ts`.
+    #[error("min_commit_ts {min_commit_ts} of transaction {start_ts} exceeds max_commit_ts")]
     CommitTsTooLarge {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// When it could.
+        /// The lowest timestamp at which the transaction could commit.
         min_commit_ts: TimeStamp,
     },
-    /// What the client claims about a key is not so.
+    /// The client's assertion about the existence of a key is false.
     #[error(
-        "transaction {start_ts} asserts {assertion:?} of {}, which is not so",
+        "assertion {assertion:?} of transaction {start_ts} failed on key {}",
         key::display(key)
     )]
     AssertionFailed {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The user's key.
+        /// The user key.
         key: Bytes,
-        /// The claim.
+        /// The assertion that failed.
         assertion: Assertion,
-        /// The transaction that wrote the version there is; zero for none.
+        /// The start timestamp of the key's latest put or delete, or zero if there is none.
         existing_start_ts: TimeStamp,
-        /// When it committed.
+        /// The commit timestamp of the key's latest put or delete, or zero if there is none.
         existing_commit_ts: TimeStamp,
     },
-    /// The key that was asked for the state of a transaction is not its primary.
-    #[error("{} is not the primary of transaction {}", key::display(&.0.key), .0.start_ts)]
+    /// A status check was sent to a key that is not the transaction's primary.
+    #[error("key {} is not the primary of transaction {}", key::display(&.0.key), .0.start_ts)]
     PrimaryMismatch(Box<LockInfo>),
-    /// The pessimistic lock that a prewrite relies on is gone. Abort on the wire.
-    #[error("the pessimistic lock of transaction {start_ts} on {} is not there", key::display(key))]
+    /// The pessimistic lock that a prewrite relies on is missing. Sent to clients as an `abort`
+    /// error.
+    #[error("pessimistic lock of transaction {start_ts} not found on key {}", key::display(key))]
     PessimisticLockNotFound {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The user's key.
+        /// The user key.
         key: Bytes,
     },
-    /// The transaction that asks for a pessimistic lock was rolled back. Abort on the wire.
-    #[error("transaction {start_ts} was rolled back on {}", key::display(key))]
+    /// A transaction requested a pessimistic lock after it was rolled back. Sent to clients as an
+    /// `abort` error.
+    #[error("transaction {start_ts} was already rolled back on key {}", key::display(key))]
     PessimisticLockRolledBack {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The user's key.
+        /// The user key.
         key: Bytes,
     },
-    /// The transaction is committed and can't be rolled back. Abort on the wire.
-    #[error("transaction {start_ts} was committed at {commit_ts} on {}", key::display(key))]
+    /// The transaction is already committed, so it cannot be rolled back or lock the key again.
+    /// Sent to clients as an `abort` error.
+    #[error("transaction {start_ts} was already committed at {commit_ts} on key {}", key::display(key))]
     Committed {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// When.
+        /// The transaction's commit timestamp.
         commit_ts: TimeStamp,
-        /// The user's key.
+        /// The user key.
         key: Bytes,
     },
-    /// The transaction was rolled back and can't be committed. Abort on the wire.
-    #[error("transaction {start_ts} was rolled back on {}", key::display(key))]
+    /// The transaction is already rolled back, so it cannot be committed. Sent to clients as an
+    /// `abort` error.
+    #[error("transaction {start_ts} was already rolled back on key {}", key::display(key))]
     RolledBack {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The user's key.
+        /// The user key.
         key: Bytes,
     },
-    /// Versions that it would need may have been removed. Abort on the wire, in the words that TiKV's clients know.
+    /// GC may have removed versions that the request needs. Sent to clients as an `abort` error,
+    /// using the wording that TiKV clients recognise.
     #[error(
         "GC life time is shorter than transaction duration: {ts} is not above the GC safe point {safe_point}"
     )]
     BelowSafePoint {
-        /// The transaction, or the version that was to be read.
+        /// The request's start timestamp or read timestamp.
         ts: TimeStamp,
-        /// Versions below it may be gone.
+        /// The GC safe point. Versions below it may have been removed.
         safe_point: TimeStamp,
     },
-    /// No such timestamp was given out yet. Abort on the wire.
-    #[error("timestamp {ts} is in the future: none above {limit} can have been given out yet")]
+    /// The timestamp is higher than any that the TSO can have allocated. Sent to clients as an
+    /// `abort` error.
+    #[error("timestamp {ts} is in the future: the TSO cannot have allocated a timestamp above {limit} yet")]
     InTheFuture {
-        /// The timestamp.
+        /// The rejected timestamp.
         ts: TimeStamp,
-        /// The last that was taken.
+        /// The highest timestamp that the store currently accepts.
         limit: TimeStamp,
     },
-    /// A request that makes no sense. Abort on the wire.
+    /// The request is invalid. Sent to clients as an `abort` error.
     #[error("{0}")]
     InvalidRequest(String),
 }
 
 impl KeyError {
-    /// Bytes that it takes in an answer, about: a lock may have long keys.
+    /// Returns the approximate size of the error in a response. Only locks are counted, because
+    /// they can carry many long keys.
     pub(crate) fn size(&self) -> usize {
         if let KeyError::Locked(lock) = self { lock.size() } else { 0 }
     }
 
-    /// The key is locked.
+    /// Creates a [`KeyError::Locked`] error.
     pub(crate) fn locked(info: LockInfo) -> KeyError {
         KeyError::Locked(Box::new(info))
     }

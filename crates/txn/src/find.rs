@@ -1,4 +1,4 @@
-//! Listing locks: for ScanLock, and for commands that have to find their keys first.
+//! Lock scans, used by ScanLock and by commands that must first discover their keys.
 
 use engine::{Family, Snapshot};
 use types::{Bytes, Cf, KeyRange};
@@ -10,12 +10,15 @@ use crate::{
     reader::{decode_key, decode_lock},
 };
 
-/// Locks with their keys (of the user), and the key from which to go on; `None` when there are no more.
+/// A page of locks with their user keys, and the key at which to resume. The resume key is `None`
+/// on the last page.
 pub type LocksPage = (Vec<(Bytes, Lock)>, Option<Bytes>);
 
-/// The first `limit` locks on the user's keys of `range` that `filter` wants. `limit` is not zero.
+/// Returns up to `limit` locks in the user key range `range` that match `filter`. `limit` must not
+/// be zero.
 ///
-/// At most `limit` times `SKIPPED_MAX` locks are looked at, so that a page takes bounded time where few are wanted.
+/// Scans at most `limit * SKIPPED_MAX` locks, so that a page takes bounded time even if few locks
+/// match.
 pub fn find_locks(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
@@ -40,5 +43,5 @@ pub fn find_locks(
     Ok((found, None))
 }
 
-/// How many locks are looked at for one that is wanted, before a page is ended.
+/// The number of locks that a page may scan for each lock that it may return.
 const SKIPPED_MAX: usize = 64;

@@ -1,15 +1,18 @@
-//! Which versions may go.
+//! MVCC garbage collection: decides which versions can be removed.
 //!
-//! Below the *safe point* nobody reads: of every key the newest change at or below it is kept, unless it is a
-//! deletion, and everything else at or below it goes: older versions, and records of locks and rollbacks.
+//! No transaction reads below the *safe point*. For each key, GC keeps the newest put or delete at
+//! or below the safe point if it is a put. GC removes all other records at or below the safe point,
+//! including lock and rollback records.
 //!
-//! A read below the safe point may miss what was removed: stores refuse it (`storage`). Locks of transactions that began at
-//! or before it are resolved, in all regions, before it moves: what decides them may go.
+//! A read below the safe point could miss removed versions, so the `storage` crate rejects it.
+//! Before the safe point advances, all locks with a start timestamp at or below it must be resolved
+//! in all regions, because GC may remove the primary records that decide their outcome.
 //!
-//! Versions are removed by a command with a safe point in it, never by one replica alone. So all replicas have the
-//! same records at every position of the log, and a record that is written again, to note a rollback in it, can't
-//! bring back what another replica has removed. (TiKV, whose replicas compact by themselves, needs its GC fence for
-//! that.)
+//! Versions are removed only by a replicated command that carries the safe point, never by a single
+//! replica on its own. All replicas therefore hold the same records at every log index. As a
+//! result, rewriting a record to flag an overlapped rollback cannot resurrect a version that
+//! another replica has removed. TiKV needs its GC fence for this case, because its replicas collect
+//! garbage independently during compaction.
 
 use engine::{Family, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
@@ -22,17 +25,18 @@ use crate::{
     write::{Write, WriteKind},
 };
 
-/// What can go of a key.
+/// The removable versions of one key.
 #[derive(Debug, Default)]
 struct Garbage {
-    /// Records, from new to old.
+    /// The removable write records, newest first.
     records: Vec<(TimeStamp, Write)>,
-    /// Whether the first of them is the deletion above all others: it must not go before them, or they come back.
+    /// True if the first record is a delete that hides all older versions. It must be removed last,
+    /// or those versions would become visible again.
     begins_with_deletion: bool,
 }
 
-/// Adds to `changes` the removal of versions of `key` that nobody needs who reads at or above `safe_point`. Stops when
-/// there are `limit` changes; returns whether nothing is left.
+/// Adds deletions to `changes` for the versions of `key` that no read at or above `safe_point`
+/// needs. Stops once `changes` has `limit` entries. Returns true if no garbage remains for the key.
 pub(crate) fn collect(
     changes: &mut Changes,
     snapshot: &dyn Snapshot,
@@ -62,7 +66,8 @@ pub(crate) fn collect(
         }
         found = iter.next()?;
     }
-    // From old to new, so that what is cut off leaves a state in which the newest change still hides the others.
+    // Delete the oldest versions first. If the limit interrupts the loop, the newest change then
+    // still hides the remaining versions.
     let deletion = garbage.begins_with_deletion.then(|| garbage.records.remove(0));
     for (commit_ts, write) in garbage.records.iter().rev().chain(&deletion) {
         if limit <= changes.len() {
@@ -76,8 +81,9 @@ pub(crate) fn collect(
     Ok(true)
 }
 
-/// The first `limit` of the user's keys in `range` that have something to remove under `safe_point`, and the key from
-/// which to go on; `None` when there are no more. Looks at no more than `looked_at_max` records.
+/// Returns up to `limit` user keys in `range` that have garbage at or below `safe_point`, and the
+/// key at which to resume (`None` at the end of the range). Stops at the next key boundary once it
+/// has scanned `scan_limit` records.
 pub fn find_garbage(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
@@ -96,7 +102,7 @@ pub fn find_garbage(
         let (encoded, _) = split_version(iter.key()).ok_or_else(|| Error::Corrupt {
             cf: Cf::Write,
             key: Bytes::copy_from_slice(iter.key()),
-            source: DecodeError::Invalid("timestamp behind the key"),
+            source: DecodeError::Invalid("timestamp suffix of key"),
         })?;
         if current.as_ref().is_none_or(|key| key.encoded() != encoded) {
             let key = user_key(Cf::Write, encoded)?;

@@ -1,24 +1,25 @@
-//! Where a record that changes nothing points to, so that a reader need not walk through a long row of its like.
+//! A pointer to a key's latest put or delete, which lets readers skip long runs of lock and
+//! rollback records.
 
 use types::{
     TimeStamp,
     codec::{DecodeError, Reader, Writer},
 };
 
-/// The version of a key that was the newest change of it when a record was written that changes nothing.
+/// The latest put or delete of a key at the time when a lock-only record was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LastChange {
-    /// Nobody looked.
+    /// The latest change was not looked up.
     #[default]
     Unknown,
-    /// There was no version that could have changed it.
+    /// The key had no put or delete.
     None,
-    /// The put or the deletion with this commit timestamp.
+    /// The latest put or delete has this commit timestamp.
     At(TimeStamp),
 }
 
 impl LastChange {
-    /// The byte and, for [`LastChange::At`], the timestamp.
+    /// Encodes a tag byte, followed by the timestamp for [`LastChange::At`].
     pub(crate) fn write(self, out: &mut Writer) {
         match self {
             LastChange::Unknown => out.u8(0),
@@ -27,7 +28,7 @@ impl LastChange {
         };
     }
 
-    /// Bytes that [`write`](LastChange::write) writes.
+    /// Returns the number of bytes that [`write`](LastChange::write) produces.
     pub(crate) fn encoded_len(self) -> usize {
         match self {
             LastChange::Unknown | LastChange::None => 1,
@@ -35,13 +36,13 @@ impl LastChange {
         }
     }
 
-    /// Counterpart of [`write`](LastChange::write).
+    /// Decodes a value that was encoded by [`write`](LastChange::write).
     pub(crate) fn read(from: &mut Reader<'_>) -> Result<LastChange, DecodeError> {
         match from.u8()? {
             0 => Ok(LastChange::Unknown),
             1 => Ok(LastChange::None),
             2 => Ok(LastChange::At(TimeStamp(from.u64()?))),
-            _ => Err(DecodeError::Invalid("last change")),
+            _ => Err(DecodeError::Invalid("last_change tag")),
         }
     }
 }

@@ -1,33 +1,39 @@
-//! Which command waits for which keys.
+//! Per-key latches that serialize commands on the same keys.
 //!
-//! A command decides by what it reads and then proposes changes. Nobody else may change the same keys in between, so
-//! it holds their latches from before its snapshot until its changes are applied. Every key has a queue; a command
-//! enters the queues of all its keys at once, so that any two commands stand in the same order wherever they meet,
-//! and nobody waits in a circle.
+//! A command reads a snapshot and then proposes changes based on what it read. No other command may
+//! modify the same keys in between, so the command holds their latches from before it takes the
+//! snapshot until its changes are applied.
+//!
+//! Each key has a FIFO queue, and a command joins the queues of all its keys atomically. Any two
+//! commands therefore appear in the same order in every queue they share, which rules out
+//! deadlocks.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use types::Bytes;
 
-/// The queues. Ids are the caller's; one is not used again before it is released.
+/// The latch table. The caller assigns command IDs, and must not reuse an ID before releasing it.
 #[derive(Debug, Default)]
 pub struct Latches {
-    /// Who has a key, in front, and who waits for it.
+    /// The queue of each key. The first command holds the latch, and the others are waiting.
     queues: BTreeMap<Bytes, VecDeque<u64>>,
-    /// The keys of a command, and in how many queues it is not in front.
+    /// For each command, its keys and the number of latches that it is still waiting for.
     commands: BTreeMap<u64, (Vec<Bytes>, usize)>,
 }
 
 impl Latches {
-    /// Nobody has anything.
+    /// Creates an empty latch table.
     pub fn new() -> Latches {
         Latches::default()
     }
 
-    /// `id` wants all of `keys` (of the user, in any order, also twice). Returns whether it has them; if not, it
-    /// waits, and some [`release`](Latches::release) will name it.
+    /// Requests the latches of the user keys `keys` for command `id`. The keys may be unsorted and
+    /// contain duplicates.
+    ///
+    /// Returns true if all latches were acquired. Otherwise the command is queued, and a later
+    /// [`release`](Latches::release) returns its ID when it holds them all.
     pub fn acquire(&mut self, id: u64, mut keys: Vec<Bytes>) -> bool {
-        debug_assert!(!self.commands.contains_key(&id), "command {id} waits already");
+        debug_assert!(!self.commands.contains_key(&id), "command {id} already holds or awaits latches");
         keys.sort_unstable();
         keys.dedup();
         let mut missing = 0;
@@ -40,7 +46,8 @@ impl Latches {
         missing == 0
     }
 
-    /// `id` is done, or gives up waiting. Returns those that have all their keys now, in the order of their ids.
+    /// Releases the latches of command `id`, or cancels its wait. Returns the commands that now
+    /// hold all their latches, sorted by ID.
     pub fn release(&mut self, id: u64) -> Vec<u64> {
         let Some((keys, _)) = self.commands.remove(&id) else { return Vec::new() };
         let mut ready = Vec::new();
@@ -63,12 +70,12 @@ impl Latches {
         ready
     }
 
-    /// How many commands have or wait for keys.
+    /// Returns the number of commands that hold or wait for latches.
     pub fn len(&self) -> usize {
         self.commands.len()
     }
 
-    /// Whether nobody has or waits for a key.
+    /// Returns true if no command holds or waits for a latch.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
@@ -87,7 +94,7 @@ mod tests {
         let mut latches = Latches::new();
         assert!(latches.acquire(1, keys(&["a", "b", "a"])));
         assert!(!latches.acquire(2, keys(&["b", "c"])));
-        assert!(!latches.acquire(3, keys(&["c"])), "2 waits for c before 3, though it has not all");
+        assert!(!latches.acquire(3, keys(&["c"])), "command 3 must queue behind 2 on c, even though 2 is still blocked");
         assert!(latches.acquire(4, keys(&["d"])));
         assert_eq!(latches.release(1), [2]);
         assert_eq!(latches.release(4), []);
@@ -105,7 +112,7 @@ mod tests {
         assert_eq!(latches.release(2), [3]);
         assert_eq!(latches.release(1), []);
         assert_eq!(latches.release(3), []);
-        assert_eq!(latches.release(3), [], "released already");
+        assert_eq!(latches.release(3), [], "a second release should be a no-op");
     }
 
     #[test]

@@ -1,13 +1,14 @@
-//! Under which key a record lies.
+//! The key layout of MVCC records.
 //!
-//! All three column families order by the memcomparable form of the user's key ([`types::key`]), so that a region's
-//! bounds cut them at the same place. Locks lie under it as it is; commit records and values have a timestamp behind
-//! it, inverted, so that the newest version of a key comes first.
+//! All three column families are ordered by the memcomparable encoding of the user key
+//! ([`types::key`]), so a region boundary splits them all at the same point. A lock is stored under
+//! the encoded key itself. Write records and values append an inverted timestamp, so that the
+//! newest version of a key sorts first.
 
 use engine::{VERSION_BYTES, past_versions};
 use types::{Bytes, KeyRange, TimeStamp, key};
 
-/// A user's key together with its stored form, so that it is encoded once a command.
+/// A user key together with its encoded form, so that a command encodes each key only once.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     encoded: Bytes,
@@ -15,51 +16,54 @@ pub struct Key {
 }
 
 impl Key {
-    /// The key of the user.
+    /// Encodes a user key.
     pub fn new(user: impl Into<Bytes>) -> Key {
         let user = user.into();
         Key { encoded: key::encode(&user), user }
     }
 
-    /// As the user has it, and as it stands in answers.
+    /// Returns the unencoded user key, as it appears in requests and responses.
     pub fn user(&self) -> &Bytes {
         &self.user
     }
 
-    /// Where its lock lies, and what its versions begin with.
+    /// Returns the encoded key. It is the key of the lock, and the prefix of all versions.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// Where its version of `ts` lies: a commit record by its commit timestamp, a value by its start timestamp.
+    /// Returns the versioned key for `ts`. Write records use the commit timestamp, and values use
+    /// the start timestamp.
     pub fn at(&self, ts: TimeStamp) -> Bytes {
         engine::versioned(&self.encoded, version(ts))
     }
 
-    /// The stored keys of all its versions.
+    /// Returns the engine key range that contains all versions of this key.
     pub fn versions(&self) -> KeyRange {
         KeyRange::new(self.encoded.clone(), past_versions(&self.encoded))
     }
 }
 
-/// Cuts the stored key of a version into the memcomparable key and the timestamp; `None` if it is too short.
+/// Splits a versioned key into the encoded key and the timestamp. Returns `None` if the key is too
+/// short.
 pub fn split_version(stored: &[u8]) -> Option<(&[u8], TimeStamp)> {
     let (encoded, version) = stored.split_last_chunk::<VERSION_BYTES>()?;
     Some((encoded, version_ts(u64::from_be_bytes(*version))))
 }
 
-/// The version of a timestamp, as the number that its bytes behind the key are.
+/// Converts a timestamp to the version number that is stored as the key suffix.
 pub(crate) fn version(ts: TimeStamp) -> u64 {
     !ts.0
 }
 
-/// The timestamp of such a version.
+/// Converts a version number from a key suffix back to a timestamp.
 pub(crate) fn version_ts(version: u64) -> TimeStamp {
     TimeStamp(!version)
 }
 
-/// The stored keys of the locks and of the versions of the user's keys in `range`: both, because a version's key is
-/// longer than, and so behind, the memcomparable key that it begins with.
+/// Converts a user key range to the engine key range that contains its locks and versions. One
+/// range covers both, because a versioned key sorts directly after the encoded key that is its
+/// prefix.
 pub fn stored_range(range: &KeyRange) -> KeyRange {
     let end = if range.end.is_empty() { Bytes::new() } else { key::encode(&range.end) };
     let start = if range.start.is_empty() { Bytes::new() } else { key::encode(&range.start) };

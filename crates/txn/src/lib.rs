@@ -1,64 +1,79 @@
-//! Transactions: many versions of every key, and Percolator's protocol on top.
+//! MVCC storage and Percolator transactions.
 //!
-//! # What lies where
+//! # Storage layout
 //!
-//! `k` is a user's key in its memcomparable form, `!ts` a timestamp with all bits inverted, so that newer versions
-//! come first ([`layout`]).
+//! `k` is the memcomparable encoding of a user key. `!ts` is a timestamp with all bits inverted, so
+//! that newer versions sort first (see [`layout`]).
 //!
-//! | column family | key | value | while |
+//! | column family | key | value | written when |
 //! |---|---|---|---|
-//! | `lock` | `k` | [`Lock`]: who has the key, what for, and the primary | the transaction is under way |
-//! | `default` | `k !start_ts` | a value of more than 255 bytes | from the prewrite on |
-//! | `write` | `k !commit_ts` | [`Write`]: put, deletion or lock, and `start_ts`; a short value | it is committed |
-//! | `write` | `k !start_ts` | [`Write`]: rollback | the transaction must never prewrite the key |
+//! | `lock` | `k` | [`Lock`]: owner, lock kind and primary key | the key is locked or prewritten |
+//! | `default` | `k !start_ts` | a value longer than 255 bytes | the key is prewritten |
+//! | `write` | `k !commit_ts` | [`Write`]: put, delete or lock, with `start_ts` and any short value | the key is committed |
+//! | `write` | `k !start_ts` | [`Write`]: rollback, which blocks a late prewrite | the key is rolled back |
 //!
-//! # A transaction, step by step
+//! # Example transaction
 //!
-//! A client takes timestamp 10, reads at it, and wants to set `name` to "ada" and `photo` to 300 bytes. One key is the
-//! *primary*, here `name`: all locks name it, and what becomes of its lock decides the whole transaction. The client dies
-//! before it is through, and a reader at timestamp 20 ends its work. The records after each step:
+//! A client starts a transaction at timestamp 10. It sets `name` to "ada" and `photo` to a 300-byte
+//! value. One key, here `name`, is the *primary*. Every lock points to the primary, and the fate of
+//! the primary lock decides the whole transaction. The client crashes after committing the primary,
+//! and a reader at timestamp 20 finishes the commit. The table shows the records after each step:
 //!
 //! ```text
-//! step                        lock                            default             write
-//! ──────────────────────────────────────────────────────────────────────────────────────────────────────────
-//! before                      -                               -                   name !5    put "eve" by 3
+//! step                       lock                      default           write
+//! ───────────────────────────────────────────────────────────────────────────────────────────
+//! initial state              -                         -                 name !5    put "eve" by 3
 //!
-//! prewrite of both keys       name   put "ada" by 10,         photo !10  300 B    name !5    put "eve" by 3
-//!                                    primary name
-//!                             photo  put by 10, primary name
+//! prewrite both keys         name   put "ada" by 10,   photo !10  300 B  name !5    put "eve" by 3
+//!                                   primary name
+//!                            photo  put by 10,
+//!                                   primary name
 //!
-//! commit of name at 12:       photo  put by 10, primary name  photo !10  300 B    name !12   put "ada" by 10
-//! the transaction is decided                                                      name !5    put "eve" by 3
+//! commit name at 12, which   photo  put by 10,         photo !10  300 B  name !12   put "ada" by 10
+//! commits the transaction           primary name                         name !5    put "eve" by 3
 //!
-//! the reader meets the lock   -                               photo !10  300 B    name !12   put "ada" by 10
-//! of photo, asks name, and                                                        name !5    put "eve" by 3
-//! commits photo at 12 too                                                         photo !12  put by 10
+//! the reader finds photo     -                         photo !10  300 B  name !12   put "ada" by 10
+//! locked, checks name, and                                               name !5    put "eve" by 3
+//! commits photo at 12                                                    photo !12  put by 10
 //! ```
 //!
-//! - A *prewrite* ([`commands::Prewrite`]) is refused if another transaction has the key, or wrote it after timestamp 10.
-//! - The client takes the timestamp of the *commit* ([`commands::Commit`]), 12, when all keys are prewritten. The primary's
-//!   lock becomes a record first; the other keys follow in any order, by anybody.
-//! - The reader can't pass the lock, since what is under way may be committed below 20. A reader at 9 could. It asks the
-//!   primary ([`commands::CheckTxnStatus`]), which says "committed at 12", and ends the transaction on the key accordingly
-//!   ([`commands::ResolveLocks`]).
-//! - Had the client died before the commit of `name`, the primary would have rolled the transaction back when its time was
-//!   over. That leaves a record `name !10`, on which a prewrite that comes late fails.
+//! - A *prewrite* ([`commands::Prewrite`]) fails if another transaction has locked the key, or has
+//!   committed a write to it after timestamp 10.
+//! - Once all keys are prewritten, the client fetches the commit timestamp, 12, and *commits*
+//!   ([`commands::Commit`]). The primary is committed first. After that, any client can commit the
+//!   secondaries in any order.
+//! - The lock blocks the reader, because the transaction may commit below 20. A reader at 9 could
+//!   ignore the lock. The reader checks the primary ([`commands::CheckTxnStatus`]), learns that the
+//!   transaction committed at 12, and resolves the lock accordingly ([`commands::ResolveLocks`]).
+//! - If the client had crashed before committing `name`, the status check would have rolled the
+//!   transaction back once its TTL expired. That leaves a rollback record at `name !10`, which
+//!   makes a late prewrite fail.
 //!
-//! Three variations:
-//! - *Asynchronous commit*: the transaction is committed as soon as all keys are prewritten, at the largest of the
-//!   timestamps that the stores gave it. The primary lists the other keys, so that others can find out.
-//! - *One phase*: the prewrite writes the records at once, if one region has all keys. Both rest on [`Concurrency`]: no
-//!   timestamp is given that a reader may have passed.
-//! - *Pessimistic*: keys are locked before it is known what to write ([`commands::PessimisticLock`]); the prewrite turns
-//!   these locks into others.
+//! The protocol has three variants:
 //!
-//! # This crate
+//! - *Async commit*: the transaction is committed as soon as all keys are prewritten. Its commit
+//!   timestamp is the largest `min_commit_ts` that the stores assigned. The primary lock lists the
+//!   secondaries, so that other clients can determine the outcome.
+//! - *One-phase commit* (1PC): if all keys are in one region, the prewrite writes the commit
+//!   records directly. Like async commit, it relies on [`Concurrency`] to choose a commit timestamp
+//!   above every earlier read.
+//! - *Pessimistic*: the transaction locks keys before it knows what it will write
+//!   ([`commands::PessimisticLock`]). The prewrite converts these pessimistic locks into ordinary
+//!   locks.
 //!
-//! Records and their codecs ([`lock`], [`mod@write`]), point reads ([`reader`]), reads that mind locks ([`read`],
-//! [`cursor`], [`scanner`]), reads that show everything ([`mvcc`]), up to where commits are over ([`resolved`]), and commands as
-//! functions over a snapshot ([`commands`]). Who runs them holds the [`Latches`] of their keys meanwhile. Who asks for a
-//! lock that another has waits in [`LockWaits`], unless the graph of who waits for whom says that it never ends
-//! ([`deadlock`]). There is no clock here: every time is in a request.
+//! # Crate structure
+//!
+//! - [`lock`] and [`mod@write`] define the records and their encodings.
+//! - [`reader`] does point lookups of records.
+//! - [`read`], [`cursor`] and [`scanner`] implement reads that check locks.
+//! - [`mvcc`] lists raw MVCC records.
+//! - [`resolved`] finds the locks that hold back the resolved timestamp.
+//! - [`commands`] implements each write command as a function of a snapshot. The caller holds the
+//!   [`Latches`] of the command's keys while the command runs.
+//! - [`LockWaits`] queues the requests that wait for a lock, and [`deadlock`] detects cycles among
+//!   them.
+//!
+//! The crate never reads a clock. All times come from the caller.
 #![forbid(unsafe_code)]
 
 pub mod changes;

@@ -1,4 +1,5 @@
-//! Locks: a transaction under way has a key, and its outcome is to be found at the primary.
+//! Lock records. A lock reserves a key for an in-flight transaction, and points to the primary key
+//! that decides the transaction's outcome.
 
 use types::{
     Bytes, TimeStamp,
@@ -13,7 +14,7 @@ use crate::{
     write::{WriteKind, put_short, read_short, read_version},
 };
 
-/// The format of what [`Lock::encode`] gives.
+/// The format version written by [`Lock::encode`].
 const VERSION: u8 = 1;
 
 const HAS_SHORT_VALUE: u8 = 1;
@@ -21,52 +22,59 @@ const USES_ASYNC_COMMIT: u8 = 2;
 const IS_LOCKED_WITH_CONFLICT: u8 = 4;
 const FLAGS: u8 = HAS_SHORT_VALUE | USES_ASYNC_COMMIT | IS_LOCKED_WITH_CONFLICT;
 
-/// What the transaction is going to do with the key.
+/// The operation that a transaction intends to perform on a locked key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
-    /// Set a value.
+    /// Writes a value.
     Put,
-    /// Remove the key.
+    /// Deletes the key.
     Delete,
-    /// Leave the key as it is; other writers conflict nevertheless.
+    /// Leaves the value unchanged, but still conflicts with other writers.
     Lock,
-    /// Not said yet: the lock of a pessimistic transaction before its prewrite. Readers do not mind it.
+    /// A pessimistic lock that has not been prewritten yet. It does not block readers.
     Pessimistic,
 }
 
-/// A record in the column family `lock`.
+/// A record in the `lock` column family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// What is going to happen.
+    /// The operation that the transaction intends to perform.
     pub kind: LockKind,
-    /// The user's key whose lock or commit record decides the transaction.
+    /// The transaction's primary key, whose lock or write record decides the outcome.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// Milliseconds after `start_ts` at which others may roll the transaction back. Counts on the primary.
+    /// The time in milliseconds after `start_ts` at which other clients may roll the transaction
+    /// back. Only the primary lock's TTL is authoritative.
     pub ttl: u64,
-    /// The value to set, if it is short.
+    /// The value to write, if it is short enough to be stored inline.
     pub short_value: Option<Bytes>,
-    /// For keys of pessimistic transactions: the timestamp as of which the key was locked. Zero: optimistic.
+    /// The timestamp at which a pessimistic transaction locked the key. Zero for optimistic
+    /// transactions.
     pub for_update_ts: TimeStamp,
-    /// About how many keys the transaction has; resolvers choose their way by it.
+    /// The approximate number of keys in the transaction. Clients use it to choose a lock
+    /// resolution strategy.
     pub txn_size: u64,
-    /// The transaction does not commit below this. Zero: nothing is promised.
+    /// The lowest timestamp at which the transaction may commit, or zero if there is no bound.
     pub min_commit_ts: TimeStamp,
-    /// The transaction is committed as soon as all its keys are prewritten.
+    /// True if the transaction uses async commit, and so is committed once all its keys are
+    /// prewritten.
     pub use_async_commit: bool,
-    /// With `use_async_commit`, on the primary only: all other keys.
+    /// The transaction's secondary keys. Set only on the primary lock, and only with
+    /// `use_async_commit`.
     pub secondaries: Vec<Bytes>,
-    /// Transactions that were rolled back on this key at a timestamp at which this one may commit.
+    /// The start timestamps of transactions that were rolled back on this key, and whose rollback
+    /// records this transaction's commit record could overwrite.
     pub rollback_ts: Vec<TimeStamp>,
-    /// For kinds that change nothing: the newest version that is a put or a deletion.
+    /// The key's latest put or delete. Set only for lock kinds that do not change the value.
     pub last_change: LastChange,
-    /// A pessimistic lock that was taken although there was a newer version than the one asked for.
+    /// True if this pessimistic lock was acquired despite a version newer than the requested
+    /// `for_update_ts`.
     pub is_locked_with_conflict: bool,
 }
 
 impl Lock {
-    /// A lock with nothing but what every lock has.
+    /// Creates a lock with all optional fields unset.
     pub fn new(kind: LockKind, primary: impl Into<Bytes>, start_ts: TimeStamp, ttl: u64) -> Lock {
         Lock {
             kind,
@@ -85,12 +93,13 @@ impl Lock {
         }
     }
 
-    /// Whether it is the lock of a pessimistic transaction before its prewrite.
+    /// Returns true if this is a pessimistic lock that has not been prewritten yet.
     pub fn is_pessimistic(&self) -> bool {
         self.kind == LockKind::Pessimistic
     }
 
-    /// The kind of the commit record that this lock becomes; none for a pessimistic lock.
+    /// Returns the kind of write record that committing this lock produces, or `None` for a
+    /// pessimistic lock.
     pub fn write_kind(&self) -> Option<WriteKind> {
         match self.kind {
             LockKind::Put => Some(WriteKind::Put),
@@ -100,12 +109,13 @@ impl Lock {
         }
     }
 
-    /// The lock as it stands in answers.
+    /// Returns the description of this lock that is sent to clients.
     pub fn info(&self, key: &Key) -> LockInfo {
         self.clone().into_info(key.user().clone())
     }
 
-    /// The same without copies, for lists of locks. `key` is the user's.
+    /// Like [`info`](Lock::info), but consumes the lock to avoid copies in lock scans. `key` is the
+    /// user key.
     pub fn into_info(self, key: Bytes) -> LockInfo {
         LockInfo {
             key,
@@ -122,7 +132,7 @@ impl Lock {
         }
     }
 
-    /// The stored form (docs/formats.md).
+    /// Encodes the lock in its on-disk format (docs/formats.md).
     pub fn encode(&self) -> Bytes {
         let mut flags = 0;
         if self.short_value.is_some() {
@@ -164,14 +174,17 @@ impl Lock {
         out.into()
     }
 
-    /// Up to which timestamp the transaction is certainly not committed on the key; `None`: it changes nothing there, as far
-    /// as this lock says. Reads the beginning of the stored form alone: there may be a million of them.
+    /// Returns the timestamp up to which the encoded lock `bytes` is guaranteed not to commit, or
+    /// `None` if the lock does not change the value.
+    ///
+    /// Decodes only the fixed-size header, because a resolved-ts scan may visit a million locks.
     pub fn not_committed_until(bytes: &[u8]) -> Until {
         let mut from = Reader::new(bytes);
         read_version(&mut from, VERSION)?;
         let changes = match read_kind(&mut from)? {
             LockKind::Put | LockKind::Delete => true,
-            // The prewrite of a pessimistic transaction is yet to come, and its commit timestamp after that.
+            // A pessimistic lock must still be prewritten, and its commit timestamp is chosen only
+            // after that.
             LockKind::Lock | LockKind::Pessimistic => false,
         };
         from.u8()?;
@@ -180,14 +193,14 @@ impl Lock {
         Ok(changes.then_some(until(start_ts, TimeStamp(from.u64()?))))
     }
 
-    /// Reads the stored form.
+    /// Decodes a lock from its on-disk format.
     pub fn decode(bytes: &[u8]) -> Result<Lock, DecodeError> {
         let mut from = Reader::new(bytes);
         read_version(&mut from, VERSION)?;
         let kind = read_kind(&mut from)?;
         let flags = from.u8()?;
         if flags & !FLAGS != 0 {
-            return Err(DecodeError::Invalid("flags of lock"));
+            return Err(DecodeError::Invalid("lock flags"));
         }
         let start_ts = TimeStamp(from.u64()?);
         let ttl = from.u64()?;
@@ -228,12 +241,12 @@ fn read_kind(from: &mut Reader<'_>) -> Result<LockKind, DecodeError> {
         2 => Ok(LockKind::Delete),
         3 => Ok(LockKind::Lock),
         4 => Ok(LockKind::Pessimistic),
-        _ => Err(DecodeError::Invalid("kind of lock")),
+        _ => Err(DecodeError::Invalid("lock kind")),
     }
 }
 
 fn put_count(out: &mut Writer, count: usize) {
-    out.u32(u32::try_from(count).expect("a request has fewer keys than 2^32"));
+    out.u32(u32::try_from(count).expect("a request should have fewer than 2^32 keys"));
 }
 
 #[cfg(test)]
@@ -277,7 +290,7 @@ mod tests {
     #[test]
     fn who_changes_the_key_commits_after_its_start_and_not_before_its_minimum() {
         let until = |lock: &Lock| Lock::not_committed_until(&lock.encode()).unwrap();
-        let [full, delete, lock, pessimistic] = &all()[..] else { panic!("four locks") };
+        let [full, delete, lock, pessimistic] = &all()[..] else { panic!("expected four locks") };
         assert_eq!(until(full), Some(TimeStamp(4)));
         assert_eq!(until(delete), Some(TimeStamp(u64::MAX)));
         assert_eq!((until(lock), until(pessimistic)), (None, None));
@@ -289,7 +302,7 @@ mod tests {
         for lock in all() {
             let bytes = lock.encode();
             for cut in 0..bytes.len() {
-                assert!(Lock::decode(&bytes[..cut]).is_err(), "{lock:?} cut at {cut}");
+                assert!(Lock::decode(&bytes[..cut]).is_err(), "{lock:?} truncated to {cut} bytes should not decode");
             }
             assert!(Lock::decode(&[&bytes[..], &[0]].concat()).is_err());
         }

@@ -1,36 +1,38 @@
-//! Which transaction waits for which lock, and whose turn it is.
+//! Wait queues for pessimistic locks.
 //!
-//! Who finds a key locked by somebody else waits in the key's queue; the oldest transaction comes first. When the lock is
-//! gone one of them is woken, and no more: it takes the key, or its client has to look at what is newer and comes back.
-//! The others would find the key locked again.
+//! A request that finds a key locked by another transaction waits in that key's queue, where the
+//! oldest transaction comes first. When the lock is released, only the first waiter is woken,
+//! because the others would just find the key locked again. The woken request either acquires the
+//! lock, or returns a write conflict so that its client retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::{Bytes, TimeStamp};
 
-/// The queues of a store. Ids are the caller's; one is not used again before it has left.
+/// The lock wait queues of a store. The caller assigns request IDs, and must not reuse an ID while
+/// it is queued.
 #[derive(Debug, Default)]
 pub struct LockWaits {
-    /// Who waits for a key of the user, by age.
+    /// The waiters for each user key, ordered by start timestamp.
     queues: BTreeMap<Bytes, BTreeSet<(TimeStamp, u64)>>,
-    /// Where each one waits.
+    /// The key and start timestamp of each waiting request.
     places: BTreeMap<u64, (Bytes, TimeStamp)>,
 }
 
 impl LockWaits {
-    /// Nobody waits.
+    /// Creates an empty set of queues.
     pub fn new() -> LockWaits {
         LockWaits::default()
     }
 
-    /// `id`, a request of transaction `start_ts`, waits for a key of the user.
+    /// Queues request `id` of transaction `start_ts` on the user key `key`.
     pub fn wait(&mut self, id: u64, key: Bytes, start_ts: TimeStamp) {
-        debug_assert!(!self.places.contains_key(&id), "request {id} waits already");
+        debug_assert!(!self.places.contains_key(&id), "request {id} is already waiting");
         self.queues.entry(key.clone()).or_default().insert((start_ts, id));
         self.places.insert(id, (key, start_ts));
     }
 
-    /// `id` waits no longer. Says whether it did.
+    /// Removes request `id` from its queue. Returns true if it was waiting.
     pub fn leave(&mut self, id: u64) -> bool {
         let Some((key, start_ts)) = self.places.remove(&id) else { return false };
         if let Some(queue) = self.queues.get_mut(&key) {
@@ -42,19 +44,19 @@ impl LockWaits {
         true
     }
 
-    /// The key is free: whose turn it is. Waits no longer, then.
+    /// Dequeues and returns the first waiter for `key`. Call this when the key's lock is released.
     pub fn next(&mut self, key: &Bytes) -> Option<u64> {
         let (_, id) = *self.queues.get(key)?.first()?;
         self.leave(id);
         Some(id)
     }
 
-    /// How many wait.
+    /// Returns the number of waiting requests.
     pub fn len(&self) -> usize {
         self.places.len()
     }
 
-    /// Whether nobody waits.
+    /// Returns true if no request is waiting.
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }
@@ -75,7 +77,7 @@ mod tests {
             waits.wait(id, key(name), TimeStamp(start_ts));
         }
         assert_eq!(waits.next(&key("a")), Some(2));
-        assert!(waits.leave(4), "it gives up");
+        assert!(waits.leave(4), "request 4 should have been waiting");
         assert!(!waits.leave(4) && !waits.leave(2));
         assert_eq!(waits.next(&key("a")), Some(1));
         assert_eq!(waits.next(&key("a")), None);

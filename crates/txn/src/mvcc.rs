@@ -1,6 +1,7 @@
-//! Everything that is stored of a key, for people who look for what went wrong, and for who removes it all.
+//! Raw access to all MVCC records of a key, for debugging and for deleting keys entirely.
 //!
-//! Nothing here minds locks or versions: it shows records as they lie there.
+//! These functions return records as they are stored, without checking locks or applying a read
+//! timestamp.
 
 use std::collections::BTreeSet;
 
@@ -15,21 +16,21 @@ use crate::{
     write::Write,
 };
 
-/// How many steps a cursor goes within the versions of a key before it seeks the next key.
+/// The number of steps an iterator takes through a key's versions before it seeks to the next key.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// All records of a key.
+/// All MVCC records of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRecords {
-    /// Its lock.
+    /// The key's lock, if any.
     pub lock: Option<Lock>,
-    /// Its commit records with their commit timestamps, from new to old.
+    /// The key's write records with their commit timestamps, newest first.
     pub writes: Vec<(TimeStamp, Write)>,
-    /// The values that lie beside records and lock, by the transaction that wrote them, from new to old.
+    /// The key's values in the `default` column family with their start timestamps, newest first.
     pub values: Vec<(TimeStamp, Bytes)>,
 }
 
-/// All records of the user's `key`.
+/// Returns all MVCC records of the user key `key`.
 pub fn records_of(snapshot: &dyn Snapshot, key: &Bytes) -> Result<KeyRecords> {
     let key = Key::new(key.clone());
     let lock = Reader::new(snapshot).load_lock(&key)?;
@@ -51,8 +52,11 @@ pub fn records_of(snapshot: &dyn Snapshot, key: &Bytes) -> Result<KeyRecords> {
     Ok(KeyRecords { lock, writes, values })
 }
 
-/// A user's key of `range` with a lock or a record of the transaction `start_ts`, and, if none was found among the first
-/// `looked_at_max` locks and records, the key from which to go on; `None` when there are no more.
+/// Searches `range` for a user key that has a lock or a write record of transaction `start_ts`.
+/// Returns the matching key, if any, and the key at which to resume.
+///
+/// The resume key is set only if the search stopped without a match after scanning `scan_limit`
+/// locks or write records.
 pub fn find_txn(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
@@ -78,7 +82,8 @@ pub fn find_txn(
         looked_at += 1;
         found = locks.next()?;
     }
-    // The records up to where the locks were looked at, so that one key says how far it is.
+    // Scan write records only up to where the lock scan stopped, so that one resume key covers both
+    // column families.
     let mut records = snapshot.iter(Family::Write, &stored)?;
     let mut found = records.seek_to_first()?;
     let mut last: Option<Bytes> = None;
@@ -108,19 +113,22 @@ pub fn find_txn(
     Ok((None, stopped_at))
 }
 
-/// The first `limit` of the user's keys in `range` of which anything is stored, in order.
+/// Returns, in order, the first `limit` user keys in `range` that have a record in any column
+/// family.
 pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Result<Vec<Bytes>> {
     let (mut keys, mut range) = (BTreeSet::<Bytes>::new(), range.clone());
     if range.is_empty() {
         return Ok(Vec::new());
     }
-    // Where many locks were removed, a cursor passes them until it finds one. So locks come last.
+    // Scan locks last, once the range has been narrowed. The lock column family may contain many
+    // tombstones, which an iterator must skip one by one.
     for cf in [Cf::Write, Cf::Default, Cf::Lock] {
         if let Some(last) = keys.iter().nth(limit.saturating_sub(1)) {
-            // Those behind it are for the next page.
+            // Keys after `last` belong to the next page.
             range.end = [&last[..], b"\0"].concat().into();
         }
-        // The first of all are among the first of each.
+        // The first `limit` keys overall must be among the first `limit` keys of each column
+        // family.
         let mut iter = snapshot.iter(Family::from(cf), &stored_range(&range))?;
         let mut found = iter.seek_to_first()?;
         for _ in 0..limit {
@@ -138,7 +146,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
     Ok(keys.into_iter().take(limit).collect())
 }
 
-/// Moves a cursor behind everything of a key.
+/// Moves the iterator past all entries of the encoded key.
 fn leave(iter: &mut dyn Iter, encoded: &[u8]) -> Result<bool> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if !iter.next()? || !iter.key().starts_with(encoded) {
@@ -148,11 +156,11 @@ fn leave(iter: &mut dyn Iter, encoded: &[u8]) -> Result<bool> {
     Ok(iter.seek(&past_versions(encoded))?)
 }
 
-/// The memcomparable key and the timestamp of a version.
+/// Splits a versioned key into the encoded key and the timestamp.
 fn cut(cf: Cf, stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
     split_version(stored).ok_or_else(|| Error::Corrupt {
         cf,
         key: Bytes::copy_from_slice(stored),
-        source: DecodeError::Invalid("timestamp behind the key"),
+        source: DecodeError::Invalid("timestamp suffix of key"),
     })
 }

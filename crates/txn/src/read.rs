@@ -1,8 +1,8 @@
-//! Reads at a timestamp: which locks they mind, and point reads.
+//! Reads at a timestamp: lock checking rules and point reads.
 //!
-//! The executor raises `max_ts` to the version, asks the [`Concurrency`](crate::Concurrency) for locks that are in
-//! memory only, and then takes the snapshot, in this order. Everything after that is here and in
-//! [`cursor`](crate::cursor).
+//! Before calling into this module or [`cursor`](crate::cursor), the executor must do three things
+//! in order: raise `max_ts` to the read timestamp, check [`Concurrency`](crate::Concurrency) for
+//! in-memory locks, and take the snapshot.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
@@ -14,59 +14,65 @@ use crate::{
     reader::Reader,
 };
 
-/// What a read must see.
+/// The isolation level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// Everything that was committed at or before the version, and nothing else.
+    /// Sees exactly the transactions that commit at or before the read timestamp.
     #[default]
     Snapshot,
-    /// What is committed already; locks are not waited for.
+    /// Sees only data that is already committed, and ignores locks.
     ReadCommitted,
-    /// Like [`ReadCommitted`](Isolation::ReadCommitted), but anything newer than the version is a conflict.
+    /// Like [`ReadCommitted`](Isolation::ReadCommitted), but a newer version or a pending write
+    /// causes a write conflict.
     ReadCommittedCheckTs,
 }
 
-/// A read at a version.
+/// The parameters of an MVCC read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Read<'a> {
-    /// Commits up to and including this one are seen; the largest timestamp is "the newest".
+    /// The read timestamp. Commits at or below it are visible. `TimeStamp::MAX` reads the latest
+    /// version.
     pub version: TimeStamp,
-    /// What must be seen.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// Start timestamps of transactions that will not commit at or below `version`, as the client found out.
+    /// The start timestamps of transactions that the client knows will not commit at or below
+    /// `version`. Their locks are ignored.
     pub resolved: &'a [u64],
-    /// Start timestamps of transactions that committed at or below `version`: their locks are read as if committed.
+    /// The start timestamps of transactions that committed at or below `version`. Their locks are
+    /// read as committed data.
     pub committed: &'a [u64],
 }
 
-/// What a lock means for a read.
+/// How a read treats a lock that does not block it.
 #[derive(Debug)]
 pub(crate) enum LockVerdict {
-    /// Nothing.
+    /// The read ignores the lock.
     Pass,
-    /// The lock is as good as the commit record that it becomes.
+    /// The read treats the lock as committed and takes its value from the lock.
     ReadThrough,
 }
 
-/// A key and its value.
+/// A key/value pair returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvPair {
-    /// The user's key.
+    /// The user key.
     pub key: Bytes,
-    /// Its value; empty if only keys were asked for.
+    /// The value, which is empty in a key-only scan.
     pub value: Bytes,
 }
 
-/// A key of the user, with since when it has which value, or why that can't be said.
+/// One result of a batch get: a user key, with either its commit timestamp and value or the error
+/// that blocked the read.
 pub type FoundKey = (Bytes, Result<(TimeStamp, Bytes), KeyError>);
 
 impl<'a> Read<'a> {
-    /// A snapshot read at `version`.
+    /// Creates a snapshot-isolation read at `version`.
     pub fn at(version: TimeStamp) -> Read<'a> {
         Read { version, ..Read::default() }
     }
 
-    /// The same read where nothing will ever be committed at or below its version: locks have nothing to say there.
+    /// Converts this into a stale read, which skips lock checks. The caller must know that no
+    /// transaction can still commit at or below the read timestamp.
     pub fn of_the_past(self) -> Read<'a> {
         match self.isolation {
             Isolation::Snapshot => Read { isolation: Isolation::ReadCommitted, ..self },
@@ -74,7 +80,8 @@ impl<'a> Read<'a> {
         }
     }
 
-    /// What `lock` on `key` means for this read; [`KeyError::Locked`] or a conflict if it is in the way.
+    /// Decides how this read treats `lock` on `key`. Returns [`KeyError::Locked`] or a write
+    /// conflict if the lock blocks the read.
     pub(crate) fn judge(&self, key: &Key, lock: &Lock) -> Result<LockVerdict, KeyError> {
         let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
         if self.isolation == Isolation::ReadCommitted
@@ -90,8 +97,9 @@ impl<'a> Read<'a> {
         if self.version < lock.start_ts || self.version < lock.min_commit_ts {
             return Ok(LockVerdict::Pass);
         }
-        // Who reads "the newest" under the primary may say that the commit comes later: nobody has seen it. With
-        // asynchronous commit the transaction may be committed although the lock is there.
+        // A read of the latest version may ignore a primary lock, because the transaction has not
+        // committed yet and can be ordered after the read. This does not hold for async commit,
+        // where a transaction can be committed while its primary lock still exists.
         let is_newest = self.version == TimeStamp::MAX;
         if is_newest && lock.primary == key.user() && !lock.use_async_commit {
             return Ok(LockVerdict::Pass);
@@ -102,12 +110,12 @@ impl<'a> Read<'a> {
         Err(KeyError::locked(lock.info(key)))
     }
 
-    /// Whether a newer version than this read sees is a conflict.
+    /// Returns true if a version newer than the read timestamp causes a write conflict.
     pub(crate) fn checks_for_newer(&self) -> bool {
         self.isolation == Isolation::ReadCommittedCheckTs && self.version != TimeStamp::MAX
     }
 
-    /// The conflict of a read that must not miss anything newer.
+    /// Builds the write conflict error for an `RcCheckTs` read.
     pub(crate) fn conflict(
         &self,
         key: &Key,
@@ -124,19 +132,20 @@ impl<'a> Read<'a> {
         }
     }
 
-    /// The value of `key` (of the user); `None` if it does not exist.
+    /// Returns the value of the user key `key`, or `None` if the key does not exist.
     pub fn get(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<Option<Bytes>> {
         Ok(self.find(snapshot, key)?.map(|(_, value)| value))
     }
 
-    /// The same, with the timestamp at which it was committed; zero if it comes from the lock of a transaction that is known
-    /// to be committed, but not when.
+    /// Like [`get`](Read::get), but also returns the commit timestamp. The timestamp is zero if the
+    /// value comes from the lock of a transaction listed in `committed`.
     pub fn find(&self, snapshot: &dyn Snapshot, key: &Bytes) -> Result<Option<(TimeStamp, Bytes)>> {
         self.find_with(&mut Reader::new(snapshot), &Key::new(key.clone()))
     }
 
-    /// What [`find`](Read::find) says of `keys` (of the user), in their order. Keys that do not exist are left out; a lock or
-    /// conflict stands beside its key and does not keep the others from being read.
+    /// Calls [`find`](Read::find) for each of the user keys `keys`, in order, and omits keys that
+    /// do not exist. A lock or a conflict is reported for the affected key only, and the other keys
+    /// are still read.
     pub fn batch_get(&self, snapshot: &dyn Snapshot, keys: &[Bytes]) -> Result<Vec<FoundKey>> {
         let mut reader = Reader::new(snapshot);
         let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! Point reads: the lock of a key, its records, its values.
+//! Point lookups of a key's lock, write records and values.
 
 use engine::{Family, Iter, Snapshot};
 use types::{Bytes, Cf, TimeStamp, codec::DecodeError};
@@ -11,28 +11,29 @@ use crate::{
     write::{Write, WriteKind},
 };
 
-/// What the records of a key say about a transaction.
+/// The state of a transaction according to the write records of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnRecord {
-    /// Nothing.
+    /// The key has no commit or rollback record of the transaction.
     None {
-        /// The record of *another* transaction that was committed at the very timestamp at which this one started: a
-        /// rollback of this one has to go into it.
+        /// The write record of *another* transaction whose commit timestamp equals this
+        /// transaction's start timestamp. A rollback must be flagged in that record instead of
+        /// overwriting it.
         overlapped: Option<Write>,
     },
-    /// Its own record: of its commit, or of its rollback.
+    /// The transaction has its own commit or rollback record.
     Own {
-        /// Where it lies.
+        /// The timestamp at which the record is stored.
         commit_ts: TimeStamp,
-        /// What it says.
+        /// The commit or rollback record.
         write: Write,
     },
-    /// Another transaction's record says that this one was rolled back.
+    /// The transaction's rollback is flagged in another transaction's commit record.
     OverlappedRollback,
 }
 
 impl TxnRecord {
-    /// When the transaction was committed, if it was.
+    /// Returns the commit timestamp if the transaction committed.
     pub fn commit_ts(&self) -> Option<TimeStamp> {
         match self {
             TxnRecord::Own { commit_ts, write } if write.kind != WriteKind::Rollback => {
@@ -42,7 +43,7 @@ impl TxnRecord {
         }
     }
 
-    /// Whether the transaction was rolled back.
+    /// Returns true if the transaction was rolled back.
     pub fn is_rollback(&self) -> bool {
         match self {
             TxnRecord::OverlappedRollback => true,
@@ -52,15 +53,18 @@ impl TxnRecord {
     }
 }
 
-/// Reads keys of a snapshot, one after the other. Takes no notice of locks unless it is asked for them.
+/// Reads MVCC records from a snapshot, one key at a time. It does not check locks, so callers must
+/// load and check them explicitly.
 pub struct Reader<'a> {
     snapshot: &'a dyn Snapshot,
-    /// Those of the key that was read last.
+    /// The write records of the key that was read last.
     records: Option<Records<'a>>,
 }
 
-/// The records of a key, from new to old. Most who ask want the newest, which engines have at hand; only who goes on needs a
-/// cursor.
+/// Reads the write records of one key, newest first.
+///
+/// Most callers need only the newest record, which engines can return cheaply. An iterator is
+/// created only when an older record is needed.
 struct Records<'a> {
     snapshot: &'a dyn Snapshot,
     key: Key,
@@ -68,7 +72,7 @@ struct Records<'a> {
 }
 
 impl Records<'_> {
-    /// The newest one whose commit timestamp is at most `ts`.
+    /// Returns the newest record whose commit timestamp is at most `ts`.
     fn seek(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         if self.cursor.is_none() {
             let Some((version, record)) = self.snapshot.newest(self.key.encoded())? else {
@@ -89,7 +93,8 @@ impl Records<'_> {
         current_record(cursor.as_ref(), found)
     }
 
-    /// The one behind that of `ts`, which was the last to be returned.
+    /// Returns the next older record. `ts` must be the commit timestamp of the record that was
+    /// returned last.
     fn after(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         match &mut self.cursor {
             Some(cursor) => {
@@ -103,12 +108,12 @@ impl Records<'_> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader of `snapshot`.
+    /// Creates a reader for `snapshot`.
     pub fn new(snapshot: &'a dyn Snapshot) -> Reader<'a> {
         Reader { snapshot, records: None }
     }
 
-    /// The lock of `key`.
+    /// Returns the lock on `key`, if any.
     pub fn load_lock(&self, key: &Key) -> Result<Option<Lock>> {
         match self.snapshot.get(Family::Lock, key.encoded())? {
             None => Ok(None),
@@ -116,12 +121,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The newest record of `key` whose commit timestamp is at most `ts`, of whatever kind.
+    /// Returns the newest write record of `key`, of any kind, whose commit timestamp is at most
+    /// `ts`.
     pub fn seek_write(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         self.records(key).seek(ts)
     }
 
-    /// The newest record of `key` above `ts` that is no rollback: something that a reader at `ts` does not see.
+    /// Returns the newest write record of `key` above `ts`, ignoring rollback records.
     pub fn newer_than(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         let records = self.records(key);
         let mut found = records.seek(TimeStamp::MAX)?;
@@ -136,7 +142,8 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
-    /// The record that a reader at `ts` sees: the newest put or deletion that was committed at or before `ts`.
+    /// Returns the newest put or delete of `key` that committed at or before `ts`, which is the
+    /// version that a read at `ts` sees.
     pub fn change_at(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         let records = self.records(key);
         let mut found = records.seek(ts)?;
@@ -153,12 +160,12 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
-    /// The value of `key` for a reader at `ts`, who has seen to its lock.
+    /// Returns the value of `key` at `ts`. The caller must already have checked the key's lock.
     pub fn get(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<Bytes>> {
         Ok(self.find(key, ts)?.map(|(_, value)| value))
     }
 
-    /// The same, with the timestamp at which it was committed.
+    /// Like [`get`](Reader::get), but also returns the commit timestamp.
     pub fn find(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Bytes)>> {
         let put = self.change_at(key, ts)?.filter(|(_, write)| write.kind == WriteKind::Put);
         let Some((commit_ts, write)) = put else { return Ok(None) };
@@ -172,12 +179,13 @@ impl<'a> Reader<'a> {
         Ok(Some((commit_ts, value)))
     }
 
-    /// Whether `key` exists for a reader at `ts`.
+    /// Returns true if `key` exists at `ts`.
     pub fn exists(&mut self, key: &Key, ts: TimeStamp) -> Result<bool> {
         Ok(self.change_at(key, ts)?.is_some_and(|(_, write)| write.kind == WriteKind::Put))
     }
 
-    /// The newest change of `key`, as a record above it remembers it.
+    /// Returns the latest put or delete of `key` as a [`LastChange`], for storing in a newer
+    /// record.
     pub fn last_change(&mut self, key: &Key) -> Result<LastChange> {
         Ok(match self.change_at(key, TimeStamp::MAX)? {
             Some((commit_ts, _)) => LastChange::At(commit_ts),
@@ -185,7 +193,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// What the records of `key` say about the transaction `start_ts`.
+    /// Looks up the commit or rollback record of transaction `start_ts` on `key`.
     pub fn txn_record(&mut self, key: &Key, start_ts: TimeStamp) -> Result<TxnRecord> {
         let records = self.records(key);
         let mut found = records.seek(TimeStamp::MAX)?;
@@ -208,9 +216,10 @@ impl<'a> Reader<'a> {
         Ok(TxnRecord::None { overlapped: None })
     }
 
-    /// The value that a lock is going to set; `None` if it is going to remove the key.
+    /// Returns the value that `lock` will write when it commits, or `None` if it will delete the
+    /// key.
     ///
-    /// The lock is a put or a deletion.
+    /// The lock must be a put or a delete.
     pub fn value_of_lock(&self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
         match lock.write_kind() {
             Some(WriteKind::Put) => {
@@ -229,7 +238,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A value: the short one that came with the record, or the one that lies beside it.
+/// Returns `short_value` if it is set, and otherwise loads the value from the `default` column
+/// family.
 pub(crate) fn load_value(
     snapshot: &dyn Snapshot,
     key: &Key,
@@ -243,12 +253,13 @@ pub(crate) fn load_value(
     value.ok_or_else(|| value_missing(key.user(), start_ts))
 }
 
-/// The error that a record has no value, which its transaction wrote under the user's key.
+/// Builds the error for a missing value that transaction `start_ts` wrote to the user key `key`.
 pub(crate) fn value_missing(key: &Bytes, start_ts: TimeStamp) -> Error {
     Error::ValueMissing { key: key.clone(), start_ts }
 }
 
-/// The record under a cursor over the column family `write`; none if `found` is not.
+/// Decodes the record under an iterator over the `write` column family. Returns `None` if `found`
+/// is false.
 pub(crate) fn current_record(iter: &dyn Iter, found: bool) -> Result<Option<(TimeStamp, Write)>> {
     if !found {
         return Ok(None);
@@ -256,12 +267,12 @@ pub(crate) fn current_record(iter: &dyn Iter, found: bool) -> Result<Option<(Tim
     let corrupt =
         |source| Error::Corrupt { cf: Cf::Write, key: Bytes::copy_from_slice(iter.key()), source };
     let (_, commit_ts) = layout::split_version(iter.key())
-        .ok_or_else(|| corrupt(DecodeError::Invalid("timestamp behind the key")))?;
+        .ok_or_else(|| corrupt(DecodeError::Invalid("timestamp suffix of key")))?;
     let write = Write::decode(iter.value()).map_err(corrupt)?;
     Ok(Some((commit_ts, write)))
 }
 
-/// Reads a lock that lies under `stored`.
+/// Decodes a lock. The engine key `stored` is used only for error reporting.
 pub(crate) fn decode_lock(stored: &[u8], bytes: &[u8]) -> Result<Lock> {
     Lock::decode(bytes).map_err(|source| Error::Corrupt {
         cf: Cf::Lock,
@@ -270,12 +281,12 @@ pub(crate) fn decode_lock(stored: &[u8], bytes: &[u8]) -> Result<Lock> {
     })
 }
 
-/// The key of the user that lies under the memcomparable form `encoded`.
+/// Decodes the memcomparable key `encoded` into a [`Key`].
 pub(crate) fn user_key(cf: Cf, encoded: &[u8]) -> Result<Key> {
     decode_key(cf, encoded).map(Key::new)
 }
 
-/// The same as bare bytes, which saves encoding it again.
+/// Like [`user_key`], but returns plain bytes, which avoids encoding the key again.
 pub(crate) fn decode_key(cf: Cf, encoded: &[u8]) -> Result<Bytes> {
     let user = types::key::decode_exact(encoded).ok_or_else(|| Error::Corrupt {
         cf,

@@ -1,9 +1,11 @@
-//! Up to where commits are over: what holds the regions of a store back from being resolved.
+//! Finds the locks that hold back the resolved timestamp of a store's regions.
 //!
-//! Whoever commits at or below a timestamp that the scheduler has given out already has prewritten all its keys: the
-//! commit timestamp is drawn after that, or chosen above `max_ts`. So when `max_ts` was raised to a timestamp, the locks
-//! under way ([`Concurrency::open_at`](crate::Concurrency::open_at)) and after them those of a snapshot tell who may still
-//! commit at or below it. Nobody else ever will.
+//! A transaction that commits at or below an already allocated timestamp must have prewritten all
+//! its keys, because its commit timestamp is either fetched after the prewrite or chosen above
+//! `max_ts`. So once `max_ts` has been raised to a timestamp, only existing locks can still commit
+//! at or below it. To find them all, first check the in-memory locks
+//! ([`Concurrency::pending_locks`](crate::Concurrency::pending_locks)), then scan the locks in a
+//! snapshot.
 
 use engine::{Family, Snapshot};
 use types::{Bytes, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
@@ -13,10 +15,12 @@ use crate::{
     lock::Lock,
 };
 
-/// The regions with locks that may become commit records at or below `ts`: their ranges, and up to where they will not.
+/// Returns the regions that have locks which may commit at or below `ts`. Each entry has the
+/// region's range and the timestamp up to which none of its locks can commit.
 ///
-/// `region` says for a stored key which range is looked at with it, and whether it is of interest; the others' locks are
-/// passed over. `None`: nobody knows, and the key stands for itself.
+/// `region` maps an encoded key to the range of its region, and to a flag that says whether to scan
+/// that region. Locks in other regions are skipped. If `region` returns `None`, the key is treated
+/// as a range of its own.
 pub fn held_back(
     snapshot: &dyn Snapshot,
     ts: TimeStamp,
@@ -50,16 +54,17 @@ pub fn held_back(
     Ok(held)
 }
 
-/// A stored key as a range.
+/// Returns the range that contains only the encoded key `key`.
 pub fn alone(key: &[u8]) -> KeyRange {
     KeyRange { start: Bytes::copy_from_slice(key), end: [key, b"\0"].concat().into() }
 }
 
-/// Of a lock of such a transaction: up to where it is certainly not committed.
+/// Returns the timestamp up to which a lock with the given `start_ts` and `min_commit_ts` is
+/// guaranteed not to commit.
 pub(crate) fn until(start_ts: TimeStamp, min_commit_ts: TimeStamp) -> TimeStamp {
-    // A commit lies after the start, and not before what the lock promises.
+    // A commit timestamp is always above `start_ts` and at least `min_commit_ts`.
     start_ts.max(TimeStamp(min_commit_ts.0.saturating_sub(1)))
 }
 
-/// The result of looking at a stored lock.
+/// The result of [`Lock::not_committed_until`].
 pub(crate) type Until = std::result::Result<Option<TimeStamp>, DecodeError>;

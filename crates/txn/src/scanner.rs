@@ -1,4 +1,5 @@
-//! Range reads whose answer is a list: some pairs of a range, with the locks and conflicts among them.
+//! Range scans that collect their results into a list. Locks and conflicts appear in the list as
+//! per-key errors.
 
 use engine::{Family, Snapshot};
 use types::{Bytes, Cf, KeyRange};
@@ -11,29 +12,30 @@ use crate::{
     reader::user_key,
 };
 
-/// How to go over a range.
+/// Options for [`Read::scan`].
 #[derive(Clone, Copy, Debug)]
 pub struct ScanOptions {
-    /// At most this many items, errors included.
+    /// The maximum number of results, including errors.
     pub limit: usize,
-    /// From the end of the range to its start.
+    /// Scans from the end of the range to its start.
     pub reverse: bool,
-    /// Leave the values out. Locks are minded nevertheless.
+    /// Omits the values. Locks are still checked.
     pub key_only: bool,
-    /// Give only every so many-th pair, beginning with the first; zero and one give all.
+    /// Returns only every Nth pair, starting with the first. Zero and one both return all pairs.
     pub sample_step: usize,
 }
 
 impl ScanOptions {
-    /// Forward, with values, every pair, at most `limit`.
+    /// Returns options for a forward scan of up to `limit` pairs, with values and without sampling.
     pub fn limit(limit: usize) -> ScanOptions {
         ScanOptions { limit, reverse: false, key_only: false, sample_step: 0 }
     }
 }
 
 impl Read<'_> {
-    /// The pairs of the user's keys in `range`, which exist at the version. A key that is locked or in conflict is an
-    /// item too. The snapshot is told of everything that stays ([`Snapshot::keep`]).
+    /// Returns the pairs in the user key range `range` that exist at the read timestamp. A locked
+    /// or conflicting key yields an error item. The size of each result is reported to
+    /// [`Snapshot::keep`] for memory accounting.
     pub fn scan(
         &self,
         snapshot: &dyn Snapshot,
@@ -57,22 +59,24 @@ impl Read<'_> {
     }
 }
 
-/// Of so few pairs it is looked first where they end, and then whether a lock is among them. Where many locks were removed, a cursor
-/// passes them until it finds one, and that may be at the other end of the region.
+/// Scans with a limit up to this size read the pairs first, and then check for locks only in the
+/// range they covered. Otherwise the lock iterator might skip tombstones all the way to the end of
+/// the region while it searches for the first live lock.
 const LOOKED_AHEAD: usize = 256;
 
-/// What a scan has found.
+/// Accumulates the results of a scan.
 struct Items<'a> {
     snapshot: &'a dyn Snapshot,
     options: &'a ScanOptions,
     found: Vec<Result<KvPair, KeyError>>,
     pairs: usize,
-    /// Bytes that the snapshot was told of, and that did not stay.
+    /// The number of bytes that were reported to the snapshot for results that were later
+    /// discarded.
     kept_before: usize,
 }
 
 impl Items<'_> {
-    /// Takes what a cursor finds, until there is enough.
+    /// Collects results from `cursor` until it is exhausted or the limit is reached.
     fn fill(&mut self, mut cursor: Cursor<'_>) -> Result<()> {
         while self.found.len() < self.options.limit {
             match cursor.advance() {
@@ -101,7 +105,8 @@ impl Items<'_> {
         Ok(self.snapshot.keep(bytes - known)?)
     }
 
-    /// The first key with a lock, in the direction of the scan, of those that it has passed.
+    /// Returns the first locked key, in scan order, within the part of `range` that has been
+    /// scanned.
     fn first_lock(&self, range: &KeyRange) -> Result<Option<Bytes>> {
         let mut passed = range.clone();
         let is_full = self.found.len() == self.options.limit;
@@ -118,7 +123,7 @@ impl Items<'_> {
         Ok(key.transpose()?.map(|key| key.user().clone()))
     }
 
-    /// Forgets the pairs from a key on, in the direction of the scan.
+    /// Discards the pairs at and after `key`, in scan order.
     fn forget_from(&mut self, key: &Bytes) {
         let is_before = |item: &Result<KvPair, KeyError>| match (item, self.options.reverse) {
             (Ok(pair), false) => pair.key < key,
@@ -134,7 +139,7 @@ fn size(pair: &KvPair) -> usize {
     pair.key.len() + pair.value.len()
 }
 
-/// The next key there could be.
+/// Returns the smallest key that sorts after `key`.
 fn behind(key: &Bytes) -> Bytes {
     [&key[..], b"\0"].concat().into()
 }

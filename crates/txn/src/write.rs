@@ -1,4 +1,5 @@
-//! Commit records: what a transaction made of a key, and since when it is visible.
+//! Write records. A write record stores what a transaction did to a key, and its commit timestamp
+//! determines when that becomes visible.
 
 use types::{
     Bytes, TimeStamp,
@@ -7,10 +8,11 @@ use types::{
 
 use crate::LastChange;
 
-/// The format of what [`Write::encode`] gives.
+/// The format version written by [`Write::encode`].
 const VERSION: u8 = 1;
 
-/// A value of at most this many bytes lies in the lock and in the commit record instead of beside them.
+/// The maximum length of a value that is stored inline in the lock and the write record. Longer
+/// values go into the `default` column family.
 pub const SHORT_VALUE_MAX: usize = u8::MAX as usize;
 
 const HAS_SHORT_VALUE: u8 = 1;
@@ -18,40 +20,45 @@ const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
 const IS_PROTECTED: u8 = 4;
 const FLAGS: u8 = HAS_SHORT_VALUE | HAS_OVERLAPPED_ROLLBACK | IS_PROTECTED;
 
-/// What a transaction did with a key.
+/// The operation that a write record represents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind {
-    /// It set a value.
+    /// The transaction wrote a value.
     Put,
-    /// It removed the key.
+    /// The transaction deleted the key.
     Delete,
-    /// It locked the key and left it as it was.
+    /// The transaction locked the key without changing it.
     Lock,
-    /// It was rolled back; the record lies at its start timestamp and keeps a late prewrite from succeeding.
+    /// The transaction was rolled back. The record is stored at the start timestamp, and makes a
+    /// late prewrite fail.
     Rollback,
 }
 
-/// A record in the column family `write`. Its key has the commit timestamp. `V`: the value's bytes, which a record that is
-/// only looked at ([`Write::view`]) borrows.
+/// A record in the `write` column family. The commit timestamp is part of the record's key.
+///
+/// `V` is the type of the short value, which is a borrowed slice for records from [`Write::view`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write<V = Bytes> {
-    /// What was done.
+    /// The operation that the transaction performed.
     pub kind: WriteKind,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// The value, if it is short; else it lies in the column family `default` at `start_ts`. Puts only.
+    /// The value of a put, if it is short. A long value is stored in the `default` column family at
+    /// `start_ts`.
     pub short_value: Option<V>,
-    /// The transaction that *started* at the commit timestamp of this record was rolled back. There is one place for
-    /// both facts, and a commit is never lost for a rollback.
+    /// True if the transaction that *started* at this record's commit timestamp was rolled back.
+    /// Both records would have the same key, so the rollback is stored as a flag and never
+    /// overwrites the commit.
     pub has_overlapped_rollback: bool,
-    /// A rollback that decides its transaction. (None is ever removed before garbage collection.)
+    /// True for a rollback record that decides its transaction's outcome. Protected or not,
+    /// rollback records are only removed by GC.
     pub is_protected: bool,
-    /// For locks: the newest version below that is a put or a deletion.
+    /// The latest put or delete below this record. Set only for `Lock` records.
     pub last_change: LastChange,
 }
 
 impl Write {
-    /// A record of `kind` without a value.
+    /// Creates a record of the given kind without a value.
     pub fn new(kind: WriteKind, start_ts: TimeStamp) -> Write {
         Write {
             kind,
@@ -63,12 +70,12 @@ impl Write {
         }
     }
 
-    /// The record that the transaction `start_ts` is rolled back.
+    /// Creates a rollback record for transaction `start_ts`.
     pub fn rollback(start_ts: TimeStamp, is_protected: bool) -> Write {
         Write { is_protected, ..Write::new(WriteKind::Rollback, start_ts) }
     }
 
-    /// The stored form (docs/formats.md).
+    /// Encodes the record in its on-disk format (docs/formats.md).
     pub fn encode(&self) -> Bytes {
         let mut flags = 0;
         if self.short_value.is_some() {
@@ -97,7 +104,7 @@ impl Write {
         out.into()
     }
 
-    /// Reads the stored form.
+    /// Decodes a record from its on-disk format.
     pub fn decode(bytes: &[u8]) -> Result<Write, DecodeError> {
         let view = Write::view(bytes)?;
         Ok(Write {
@@ -112,19 +119,20 @@ impl Write {
 }
 
 impl<V> Write<V> {
-    /// Whether readers see a change here: a put or a deletion.
+    /// Returns true if the record is a put or a delete.
     pub fn is_change(&self) -> bool {
         matches!(self.kind, WriteKind::Put | WriteKind::Delete)
     }
 
-    /// Whether the record says that the transaction which started at its commit timestamp was rolled back.
+    /// Returns true if this is a rollback record, or a commit record that carries an overlapped
+    /// rollback.
     pub fn tells_rollback(&self) -> bool {
         self.kind == WriteKind::Rollback || self.has_overlapped_rollback
     }
 }
 
 impl<'a> Write<&'a [u8]> {
-    /// Reads the stored form where it lies.
+    /// Decodes a record without copying its short value.
     pub fn view(bytes: &'a [u8]) -> Result<Write<&'a [u8]>, DecodeError> {
         let mut from = Reader::new(bytes);
         read_version(&mut from, VERSION)?;
@@ -133,11 +141,11 @@ impl<'a> Write<&'a [u8]> {
             2 => WriteKind::Delete,
             3 => WriteKind::Lock,
             4 => WriteKind::Rollback,
-            _ => return Err(DecodeError::Invalid("kind of write")),
+            _ => return Err(DecodeError::Invalid("write kind")),
         };
         let flags = from.u8()?;
         if flags & !FLAGS != 0 {
-            return Err(DecodeError::Invalid("flags of write"));
+            return Err(DecodeError::Invalid("write flags"));
         }
         let start_ts = TimeStamp(from.u64()?);
         let last_change = LastChange::read(&mut from)?;
@@ -155,19 +163,19 @@ impl<'a> Write<&'a [u8]> {
     }
 }
 
-/// Appends a value of at most [`SHORT_VALUE_MAX`] bytes with its length.
+/// Appends a length-prefixed value of at most [`SHORT_VALUE_MAX`] bytes.
 pub(crate) fn put_short(out: &mut Vec<u8>, value: &[u8]) {
-    out.push(u8::try_from(value.len()).expect("longer values lie in the column family default"));
+    out.push(u8::try_from(value.len()).expect("a short value should be at most 255 bytes long"));
     out.extend_from_slice(value);
 }
 
-/// Counterpart of [`put_short`].
+/// Reads a value that was written by [`put_short`].
 pub(crate) fn read_short<'a>(from: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let len = from.u8()?;
     from.take(usize::from(len))
 }
 
-/// Reads the version of a record and refuses versions that are not known.
+/// Reads a record's format version. Rejects zero and versions newer than `known`.
 pub(crate) fn read_version(from: &mut Reader<'_>, known: u8) -> Result<(), DecodeError> {
     match from.u8()? {
         0 => Err(DecodeError::Invalid("version")),
@@ -218,7 +226,7 @@ mod tests {
         for write in all() {
             let bytes = write.encode();
             for cut in 0..bytes.len() {
-                assert!(Write::decode(&bytes[..cut]).is_err(), "{write:?} cut at {cut}");
+                assert!(Write::decode(&bytes[..cut]).is_err(), "{write:?} truncated to {cut} bytes should not decode");
             }
             assert!(Write::decode(&[&bytes[..], &[0]].concat()).is_err());
         }

@@ -1,6 +1,7 @@
-//! Which keys were written between two versions: for backups, which have the rest already.
+//! Lists the keys that were written between two timestamps, for incremental backups.
 //!
-//! Only keys are listed. Their values are for reads at the later version, which mind locks.
+//! Only keys are listed. The caller fetches their values with a read at the later timestamp, which
+//! checks locks.
 
 use engine::{Family, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp};
@@ -14,22 +15,24 @@ use crate::{
     write::WriteKind,
 };
 
-/// What is known of a range at a version, given a version before it.
+/// One page of the keys that changed between two timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// Keys (of the user) that were set or removed in between, and those with a lock that may still do so. In order.
+    /// The user keys that were put or deleted in the interval, or that have a lock which may still
+    /// commit in it. Sorted in ascending order.
     pub keys: Vec<Bytes>,
-    /// How many other keys exist. They are as they were.
+    /// The number of scanned keys that exist and did not change.
     pub others: u64,
-    /// Where to go on; `None`: that was all.
+    /// The key at which to resume, or `None` at the end of the range.
     pub next: Option<Bytes>,
 }
 
-/// Goes over the user's keys in `range`, until `limit` of them are listed, which is not zero. No garbage collection may have
-/// passed `since`: it removes deletions.
+/// Lists up to `limit` user keys in `range` that were written after `since` and at or before
+/// `until`. `limit` must not be zero. The GC safe point must not have passed `since`, because GC
+/// removes delete records.
 ///
 /// # Errors
-/// The engine failed, or has damaged records.
+/// Returns an error if the engine fails or a record is corrupt.
 pub fn written(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
@@ -83,7 +86,8 @@ pub fn written(
     Ok(found)
 }
 
-/// The newest put or deletion of a key up to `until`. The cursor is at the newest record of the key, if it has one.
+/// Returns the newest put or delete of `key` at or below `until`. The iterator must be on the key's
+/// newest record, if it has any.
 fn change(
     records: &mut dyn Iter,
     key: &[u8],

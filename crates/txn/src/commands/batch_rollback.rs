@@ -1,4 +1,4 @@
-//! BatchRollback: a client gives its transaction up.
+//! The BatchRollback command, with which a client aborts its own transaction.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -12,12 +12,12 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// Rolls a transaction back on some of its keys, also where it was not prewritten yet.
+/// Rolls back a transaction on the given keys, including keys that it has not prewritten yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BatchRollback {
-    /// The user's keys.
+    /// The user keys to roll back.
     pub keys: Vec<Bytes>,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
 }
 
@@ -32,7 +32,8 @@ impl Command for BatchRollback {
         super::bytes_of_records(&self.keys)
     }
 
-    /// The rollback says that nothing is committed at `start_ts`, also by others.
+    /// The rollback record is stored at `start_ts`, so no other transaction may choose that commit
+    /// timestamp later.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.start_ts])
     }
@@ -47,7 +48,8 @@ impl Command for BatchRollback {
     }
 }
 
-/// Rolls the transaction `start_ts` back on `key`. On the primary the record decides the transaction.
+/// Rolls back transaction `start_ts` on `key`. On the primary key, this aborts the whole
+/// transaction.
 pub(super) fn rollback(
     changes: &mut Changes,
     reader: &mut Reader<'_>,

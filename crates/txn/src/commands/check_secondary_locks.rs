@@ -1,4 +1,5 @@
-//! CheckSecondaryLocks: whether a transaction with asynchronous commit is committed, asked at its secondaries.
+//! The CheckSecondaryLocks command, which inspects the secondaries of an async-commit transaction
+//! to determine whether it committed.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, limits, marks::mutant};
@@ -11,21 +12,24 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// Asks for the locks of a transaction. If one is missing, the transaction is kept from ever getting it.
+/// Fetches a transaction's locks on the given keys. If a key was never prewritten, the command
+/// rolls it back so that a late prewrite fails.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckSecondaryLocks {
-    /// The user's keys.
+    /// The secondary user keys to check.
     pub keys: Vec<Bytes>,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
 }
 
-/// All locks, if all are there. Else none, and when the transaction was committed, or zero if it is rolled back.
+/// The response to [`CheckSecondaryLocks`]. If every key is still locked, it contains all the
+/// locks. Otherwise it contains no locks, and `commit_ts` gives the transaction's outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecondaryLocks {
-    /// As many as there are keys, or none.
+    /// One lock per key, or empty if any key is not locked.
     pub locks: Vec<LockInfo>,
-    /// Zero: not committed on any of the keys that were looked at.
+    /// The commit timestamp, or zero if no commit record was found. Zero with no locks means that
+    /// the transaction is rolled back.
     pub commit_ts: TimeStamp,
 }
 
@@ -36,7 +40,8 @@ impl Command for CheckSecondaryLocks {
         self.keys.clone()
     }
 
-    /// A rollback says that nothing is committed at `start_ts`, also by others.
+    /// A rollback record is stored at `start_ts`, so no other transaction may choose that commit
+    /// timestamp later.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.start_ts])
     }
@@ -51,7 +56,8 @@ impl Command for CheckSecondaryLocks {
                 Some(lock) if lock.start_ts == self.start_ts => {
                     if !lock.is_pessimistic() {
                         let mut info = lock.info(&key);
-                        // The locks of a transaction have one primary: one copy of it is enough.
+                        // The locks of a transaction normally have the same primary key, so share
+                        // one copy of it.
                         if let Some(first) =
                             locks.first().filter(|first| first.primary == info.primary)
                         {
@@ -60,12 +66,12 @@ impl Command for CheckSecondaryLocks {
                         bytes += info.size();
                         locks.push(info);
                         if limits::MESSAGE_BYTES_MAX < bytes {
-                            let why = "the locks of these keys are too large for one answer: ask for fewer keys at once";
+                            let why = "the locks on these keys exceed the response size limit: check fewer keys per request";
                             return Err(KeyError::InvalidRequest(why.to_owned()).into());
                         }
                         continue;
                     }
-                    // Not prewritten, and never to be.
+                    // The key has not been prewritten. Roll it back so that it never can be.
                     settle::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
                     return Ok(Outcome::new(changes, SecondaryLocks::default()));
                 }
@@ -79,7 +85,7 @@ impl Command for CheckSecondaryLocks {
                 let start_ts = self.start_ts;
                 settle::rollback_missing(&mut changes, &key, start_ts, foreign, overlapped, true);
             }
-            // One key decides. Nothing was changed for those before it.
+            // One unlocked key determines the outcome. The earlier keys produced no changes.
             return Ok(Outcome::new(changes, SecondaryLocks { locks: Vec::new(), commit_ts }));
         }
         Ok(Outcome::new(changes, SecondaryLocks { locks, commit_ts: TimeStamp::ZERO }))

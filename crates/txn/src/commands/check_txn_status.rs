@@ -1,4 +1,5 @@
-//! CheckTxnStatus: another client asks a primary what became of its transaction, and ends it if its time is over.
+//! The CheckTxnStatus command, which looks up a transaction's status at its primary key and rolls
+//! it back if its TTL has expired.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
@@ -13,18 +14,21 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// When the time of a lock is over. The clock is the asking client's: `current_ts` is in the request.
+/// Defines exactly when a lock's TTL expires. The current time is the client's `current_ts`, not
+/// the store's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TtlRule {
-    /// TiKV: after the last millisecond.
+    /// TiKV's rule: a lock expires once the current time is greater than its start time plus its
+    /// TTL.
     #[default]
     Tikv,
-    /// The course: with the last millisecond.
+    /// The TinyKV course's rule: a lock expires once the current time reaches its start time plus
+    /// its TTL.
     TinyKv,
 }
 
 impl TtlRule {
-    /// Whether the time of `lock` is over at `now`; the largest timestamp is after every time.
+    /// Returns true if `lock` has expired at `now`. Every lock is expired at `TimeStamp::MAX`.
     pub fn is_over(self, lock: &Lock, now: TimeStamp) -> bool {
         let end = lock.start_ts.physical_ms().saturating_add(lock.ttl);
         match self {
@@ -35,57 +39,63 @@ impl TtlRule {
     }
 }
 
-/// Asks for the state of a transaction at its primary.
+/// Checks the status of a transaction at its primary key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckTxnStatus {
-    /// The user's key that some lock names as its primary.
+    /// The primary key, taken from the lock that the client encountered.
     pub primary: Bytes,
-    /// The transaction.
+    /// The start timestamp of the transaction to check.
     pub lock_ts: TimeStamp,
-    /// The transaction that asks, so that it can be let past; zero: nobody, the largest: a read of the newest.
+    /// The caller's start timestamp, above which the lock's `min_commit_ts` is pushed. Zero
+    /// disables the push, and `TimeStamp::MAX` denotes a read of the latest version.
     pub caller_start_ts: TimeStamp,
-    /// What time the client has. The largest: the time of the lock is over, whatever it says.
+    /// The client's current time. `TimeStamp::MAX` forces the lock to expire regardless of its TTL.
     pub current_ts: TimeStamp,
-    /// Without lock and record, roll the transaction back; else that is an error.
+    /// If the transaction has neither a lock nor a write record, rolls it back instead of returning
+    /// `TxnNotFound`.
     pub rollback_if_not_exist: bool,
-    /// Treat a lock with asynchronous commit as one without: the client knows that the transaction fell back.
+    /// Treats an async-commit lock as an ordinary lock. The client sets this when it knows that the
+    /// transaction fell back to 2PC.
     pub force_sync_commit: bool,
-    /// The lock that the client met is a pessimistic one: it wants that one gone, and no more.
+    /// True if the client encountered a pessimistic lock. It only needs that lock removed, so no
+    /// rollback record is written for it.
     pub resolving_pessimistic_lock: bool,
-    /// Refuse if the lock under the key has another primary.
+    /// Rejects the request if the lock on the key points to a different primary.
     pub verify_is_primary: bool,
-    /// When time is over.
+    /// The rule that decides whether the lock has expired.
     pub ttl_rule: TtlRule,
 }
 
-/// What was done about a transaction.
+/// The action that a status check took.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TxnAction {
-    /// Nothing.
+    /// No action was taken.
     #[default]
     None,
-    /// Its time was over; it is rolled back.
+    /// The lock had expired, so the transaction was rolled back.
     TtlExpireRollback,
-    /// It was not known; it is rolled back.
+    /// The transaction was not found, so a rollback record was written.
     LockNotExistRollback,
-    /// It commits later than the asking transaction reads.
+    /// The transaction will commit above the caller's read timestamp, so the caller can ignore its
+    /// locks.
     MinCommitTsPushed,
-    /// Its time was over; its pessimistic lock is removed, and nothing says that it was rolled back.
+    /// The pessimistic lock had expired and was removed without writing a rollback record.
     TtlExpirePessimisticRollback,
-    /// It was not known, and nothing was done.
+    /// The transaction was not found, and nothing was written.
     LockNotExistDoNothing,
 }
 
-/// The state of a transaction. With `lock_ttl` and `commit_ts` zero it is rolled back (or not known, see `action`).
+/// The status of a transaction. If both `lock_ttl` and `commit_ts` are zero, the transaction was
+/// rolled back or not found (see `action`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnStatus {
-    /// Under way: milliseconds to live.
+    /// The lock's TTL in milliseconds, if the transaction is still in flight.
     pub lock_ttl: u64,
-    /// Committed: when.
+    /// The commit timestamp, if the transaction has committed.
     pub commit_ts: TimeStamp,
-    /// What was done.
+    /// The action that the status check took.
     pub action: TxnAction,
-    /// Under way: the lock, with its secondaries.
+    /// The primary lock, including its secondaries, if the transaction is still in flight.
     pub lock: Option<LockInfo>,
 }
 
@@ -126,7 +136,7 @@ impl Command for CheckTxnStatus {
 }
 
 impl CheckTxnStatus {
-    /// The transaction has a lock on the key.
+    /// Handles the case where the transaction holds a lock on the key.
     fn locked(
         &self,
         changes: &mut Changes,
@@ -136,19 +146,21 @@ impl CheckTxnStatus {
     ) -> Result<TxnStatus> {
         if self.verify_is_primary && lock.primary != key.user() {
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
-                // The transaction has another primary by now, and this lock came late: a lock that was prewritten
-                // names this key, so that it belongs to a try that failed.
+                // This pessimistic lock is stale. A prewritten lock names this key as its primary,
+                // but the lock here names a different primary, so it must be left over from a
+                // failed locking attempt.
                 changes.delete_lock(key);
                 return self.missing(changes, reader, key, None);
             }
             return Err(KeyError::PrimaryMismatch(Box::new(lock.info(key))).into());
         }
         if lock.use_async_commit && !self.force_sync_commit {
-            // Committed, perhaps: the secondaries know.
+            // The transaction may already be committed. Only its secondaries can tell.
             return Ok(TxnStatus::under_way(key, &lock, TxnAction::None));
         }
         if lock.is_pessimistic() && lock.is_locked_with_conflict {
-            // The request was waiting for its turn; its transaction may have ended meanwhile.
+            // A force-locking request may have waited in the queue and acquired this lock after its
+            // transaction had ended.
             let record = reader.txn_record(key, lock.start_ts)?;
             if record.commit_ts().is_some() || record.is_rollback() {
                 changes.delete_lock(key);
@@ -168,12 +180,13 @@ impl CheckTxnStatus {
         Ok(self.push(changes, key, lock))
     }
 
-    /// The transaction lives. If it can, it lets the asking one past: it commits later than that one reads.
+    /// Handles a live transaction. If possible, pushes its `min_commit_ts` above the caller's
+    /// timestamp, so that the caller can read past its locks.
     fn push(&self, changes: &mut Changes, key: &Key, mut lock: Lock) -> TxnStatus {
         let caller = self.caller_start_ts;
         let can_be_pushed = lock.min_commit_ts != TimeStamp::ZERO && caller != TimeStamp::MAX;
         if can_be_pushed && lock.min_commit_ts <= caller {
-            // Written down: whoever was let past relies on it.
+            // The push must be persisted, because the caller relies on it when it ignores the lock.
             lock.min_commit_ts = TimeStamp(caller.0 + 1).max(match self.current_ts {
                 TimeStamp::MAX => TimeStamp::ZERO,
                 now => now,
@@ -188,7 +201,7 @@ impl CheckTxnStatus {
         TxnStatus::under_way(key, &lock, action)
     }
 
-    /// The transaction has no lock on the key.
+    /// Handles the case where the transaction holds no lock on the key.
     fn missing(
         &self,
         changes: &mut Changes,

@@ -1,4 +1,5 @@
-//! Cleanup: another client asks a primary what became of its transaction, and ends it if its time is over.
+//! The Cleanup command, which looks up a transaction's status at its primary key and rolls it back
+//! if its TTL has expired.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -12,29 +13,31 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// The older sibling of [`CheckTxnStatus`](super::CheckTxnStatus); some clients know nothing else.
+/// The predecessor of [`CheckTxnStatus`](super::CheckTxnStatus), which some clients still rely on.
 ///
-/// It looks at the primary alone, as TiKV's does. A transaction with asynchronous commit that has other keys may be committed
-/// already, and is taken back nevertheless: these clients have no other way past its locks.
+/// As in TiKV, it inspects only the primary. It therefore rolls back an expired async-commit
+/// transaction that has secondaries, even though that transaction may already be committed. These
+/// clients have no other way to resolve such locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cleanup {
-    /// The user's key, a primary.
+    /// The transaction's primary key.
     pub key: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// What time the client has. Zero: the transaction ends, whatever its time to live.
+    /// The client's current time. Zero forces the lock to expire regardless of its TTL.
     pub current_ts: TimeStamp,
 }
 
 impl Command for Cleanup {
-    /// When the transaction was committed; `None` if it is rolled back now.
+    /// The commit timestamp, or `None` if the transaction is rolled back.
     type Answer = Option<TimeStamp>;
 
     fn keys(&self) -> Vec<Bytes> {
         vec![self.key.clone()]
     }
 
-    /// The rollback says that nothing is committed at `start_ts`, also by others.
+    /// The rollback record is stored at `start_ts`, so no other transaction may choose that commit
+    /// timestamp later.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.start_ts])
     }
@@ -54,7 +57,8 @@ impl Command for Cleanup {
                     && settle::decides(&key, &lock)
                     && lock.secondaries.is_empty()
                 {
-                    // Its only key is prewritten: it is committed, and its client was told so.
+                    // The only key of this async-commit transaction is prewritten, so the
+                    // transaction is committed and its client may already have been told so.
                     let commit_ts = lock.min_commit_ts;
                     settle::commit_lock(&mut changes, &key, lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));

@@ -1,4 +1,4 @@
-//! Commit: locks become records.
+//! The Commit command, which replaces a transaction's locks with write records.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
@@ -11,23 +11,25 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// Commits a transaction on some of its keys. The client commits the primary first: from then on the transaction is
-/// committed, and the other keys follow.
+/// Commits a transaction on the given keys. The client commits the primary first, which commits the
+/// transaction as a whole, and then commits the secondaries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
-    /// The user's keys.
+    /// The user keys to commit.
     pub keys: Vec<Bytes>,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// From when on its writes are seen.
+    /// The timestamp at which the transaction's writes become visible.
     pub commit_ts: TimeStamp,
-    /// A key on which the transaction is not known at all, and nobody else has a lock, is no error. The course's
-    /// protocol has it so; for TiKV's clients it would hide a lost prewrite.
+    /// Accepts a key that is unlocked and has no record of the transaction. The TinyKV course
+    /// protocol requires this. It must be off for TiKV clients, where it would hide a lost
+    /// prewrite.
     pub missing_is_success: bool,
 }
 
 impl Command for Commit {
-    /// The commit timestamp: another one than was asked for, if it was committed before.
+    /// The actual commit timestamp, which can differ from the requested one if the transaction was
+    /// already committed.
     type Answer = TimeStamp;
 
     fn keys(&self) -> Vec<Bytes> {

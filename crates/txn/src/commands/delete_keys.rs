@@ -1,4 +1,4 @@
-//! DeleteKeys: everything that is stored of some keys goes, whatever it is.
+//! The DeleteKeys command, which physically removes all MVCC records of the given keys.
 
 use engine::Snapshot;
 use types::Bytes;
@@ -6,20 +6,22 @@ use types::Bytes;
 use super::{Command, Outcome, distinct};
 use crate::{Concurrency, changes::Changes, error::Result, mvcc};
 
-/// Removes locks, records and values of some keys. Nobody may need them any more: transactions under way on them are
-/// neither committed nor rolled back, and readers of older versions find nothing.
+/// Removes the locks, write records and values of the given keys. The keys must no longer be in
+/// use. In-flight transactions on them are neither committed nor rolled back, and reads at older
+/// timestamps find nothing.
 ///
-/// Key by key and under latches, not as a range: a commit that is under way would leave a record without its value.
+/// Keys are deleted one by one under their latches. A range deletion could race with a commit and
+/// leave a write record without its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteKeys {
-    /// The user's keys, as [`find_keys`](crate::mvcc::find_keys) gives them.
+    /// The user keys to delete, as returned by [`find_keys`](crate::mvcc::find_keys).
     pub keys: Vec<Bytes>,
-    /// About how many changes to propose at once.
+    /// The approximate maximum number of changes per proposal.
     pub limit: usize,
 }
 
 impl Command for DeleteKeys {
-    /// Keys that were not finished; to be asked for again.
+    /// The keys that were not fully deleted, which the caller must submit again.
     type Answer = Vec<Bytes>;
 
     fn keys(&self) -> Vec<Bytes> {
@@ -38,8 +40,9 @@ impl Command for DeleteKeys {
             if found.lock.is_some() {
                 changes.delete_lock(&key);
             }
-            // From old to new, so that what is cut off shows no version that was hidden before. A value goes with its
-            // record; one without a record is a lock's, or nobody's.
+            // Delete the oldest versions first, so that stopping at the limit never exposes a
+            // hidden version. Each value is deleted together with its write record. A value without
+            // a record either belongs to a lock or is orphaned.
             let mut is_cut = false;
             for (commit_ts, write) in found.writes.iter().rev() {
                 is_cut = self.limit <= changes.len();

@@ -1,4 +1,4 @@
-//! GC: versions that nobody reads any more are removed.
+//! The GC command, which removes obsolete MVCC versions.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -6,29 +6,30 @@ use types::{Bytes, TimeStamp};
 use super::{Command, Outcome, distinct};
 use crate::{Concurrency, changes::Changes, error::Result, gc};
 
-/// Removes from some keys what nobody needs who reads at or above a safe point. See [`crate::gc`].
+/// Removes the versions of the given keys that no read at or above the safe point needs. See
+/// [`crate::gc`].
 ///
-/// Whoever moved the safe point has resolved every lock, in all regions, of transactions that started at or before it:
-/// what decides them may go here.
+/// All locks with a start timestamp at or below the safe point must already be resolved in all
+/// regions, because this command may remove the records that decide their outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gc {
-    /// The user's keys, as [`find_garbage`](crate::gc::find_garbage) gives them.
+    /// The user keys to collect, as returned by [`find_garbage`](crate::gc::find_garbage).
     pub keys: Vec<Bytes>,
-    /// Nobody reads below it.
+    /// The GC safe point. No transaction reads below it.
     pub safe_point: TimeStamp,
-    /// About how many changes to propose at once.
+    /// The approximate maximum number of changes per proposal.
     pub limit: usize,
 }
 
 impl Command for Gc {
-    /// Keys that were not finished; to be asked for again.
+    /// The keys that still have garbage, which the caller must submit again.
     type Answer = Vec<Bytes>;
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
     }
 
-    /// From what was never given out nobody may read on: every read would be refused.
+    /// The safe point must not be in the future, or the store would reject every read.
     fn latest_ts(&self) -> Option<TimeStamp> {
         super::latest_written([self.safe_point])
     }

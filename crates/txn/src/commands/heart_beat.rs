@@ -1,4 +1,4 @@
-//! TxnHeartBeat: a long transaction says that it lives.
+//! The TxnHeartBeat command, which keeps a long-running transaction alive.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -12,19 +12,19 @@ use crate::{
     reader::Reader,
 };
 
-/// Lengthens the time to live of a transaction, at its primary.
+/// Extends the TTL of a transaction's primary lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnHeartBeat {
-    /// The user's key.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// Milliseconds from `start_ts` on. Less than what it has is no change.
+    /// The requested TTL, in milliseconds after `start_ts`. The TTL is never shortened.
     pub advise_ttl: u64,
 }
 
 impl Command for TxnHeartBeat {
-    /// The time to live that the transaction has now.
+    /// The lock's TTL after the heartbeat.
     type Answer = u64;
 
     fn keys(&self) -> Vec<Bytes> {

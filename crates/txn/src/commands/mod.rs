@@ -1,10 +1,12 @@
-//! Percolator's commands. Each is a file: its arguments, and what they come to over a snapshot.
+//! The Percolator commands. Each submodule defines one command's arguments and its logic over a
+//! snapshot.
 //!
-//! A command neither waits nor writes. It is run with the latches of its keys held over a snapshot that was taken
-//! afterwards, and says which changes to propose and what to answer once they are applied. The latches are released
-//! then, and not before: the next command on these keys must see the changes.
+//! A command never blocks or writes. The executor acquires the latches of the command's keys, takes
+//! a snapshot, and runs the command. The command returns the changes to propose and the response to
+//! send once they are applied. The latches are held until then, so that the next command on the
+//! same keys sees the changes.
 //!
-//! A command that ends in an error changes nothing.
+//! A command that returns an error changes nothing.
 
 mod batch_rollback;
 mod check_secondary_locks;
@@ -43,12 +45,13 @@ pub use self::{
 };
 use crate::{Concurrency, changes::Changes, error::Result, layout::Key, write::Write};
 
-/// What a command came to.
+/// The result of running a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome<A> {
-    /// What to propose, as one entry. Nothing: there is nothing to write, and the answer holds already.
+    /// The changes to propose as a single Raft entry. If empty, the response is valid without a
+    /// write.
     pub changes: Vec<Modify>,
-    /// What to say once the changes are applied.
+    /// The response to send once the changes are applied.
     pub answer: A,
 }
 
@@ -58,86 +61,96 @@ impl<A> Outcome<A> {
     }
 }
 
-/// A command that may write.
+/// A transactional command that may write.
 pub trait Command {
-    /// What it says when it is done.
+    /// The command's response type.
     type Answer;
 
-    /// The user's keys whose latches are held from before the snapshot until the changes are applied.
+    /// Returns the user keys to latch. The latches are held from before the snapshot is taken until
+    /// the changes are applied.
     fn keys(&self) -> Vec<Bytes>;
 
-    /// Up to where `max_ts` has to be raised before the snapshot is taken: the command reads, or decides about, what
-    /// may be committed up to there.
+    /// Returns the timestamp to which `max_ts` must be raised before the snapshot is taken. A
+    /// command needs this if its result depends on what commits up to that timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         None
     }
 
-    /// The transaction that it lets begin on its keys: what was known of it there may be forgotten below the GC safe point.
+    /// Returns the start timestamp to check against the GC safe point, for commands that acquire
+    /// locks. Below the safe point, GC may have removed the records that show that the transaction
+    /// already ended.
     fn begins_at(&self) -> Option<TimeStamp> {
         None
     }
 
-    /// The latest timestamp that its sender claims to have from the scheduler, if it is to be believed.
+    /// Returns the highest timestamp in the request that must have come from the TSO. The executor
+    /// rejects the command if that timestamp is in the future.
     fn latest_ts(&self) -> Option<TimeStamp> {
         self.raises_max_ts()
     }
 
-    /// Its changes remove what reads below this would need.
+    /// Returns the safe point if the command removes versions that reads below it would need.
     fn collects_below(&self) -> Option<TimeStamp> {
         None
     }
 
-    /// Whether it may be given a commit timestamp: then `max_ts` must not be below what any earlier leader has let be read.
+    /// Returns true if the command may compute a commit timestamp. In that case, `max_ts` must
+    /// cover all reads served by earlier leaders of the region.
     fn needs_max_ts(&self) -> bool {
         false
     }
 
-    /// Whether it brings new data or locks. Everything else ends transactions or keeps them alive: a store does that also
-    /// while its disk has little room.
+    /// Returns true if the command adds data or locks. The other commands finish transactions or
+    /// keep them alive, so a store accepts them even when its disk is almost full.
     fn brings_data(&self) -> bool {
         false
     }
 
-    /// Bytes that its changes have, if it finds its keys as it wants them and every value lies there already: by the sizes of the
-    /// request alone, so that one that can't be written costs nothing. Zero: it can't be large.
+    /// Estimates the size of the command's changes in bytes, assuming that it succeeds on every
+    /// key. The estimate uses only the request, so an oversized command can be rejected before it
+    /// does any work. Returns zero for commands whose changes cannot be large.
     fn bytes(&self) -> usize {
         0
     }
 
-    /// The stored keys whose locks it has left in `memory`.
+    /// Returns the encoded keys of the in-memory locks that the command left in `memory`.
     fn published(_answer: &Self::Answer) -> &[Bytes] {
         &[]
     }
 
-    /// Decides, over a snapshot that was taken under the latches of [`keys`](Command::keys).
+    /// Runs the command on a snapshot that was taken while holding the latches of
+    /// [`keys`](Command::keys).
     ///
-    /// Only prewrites with asynchronous commit or in one phase use `memory`; they leave locks in it, which the answer
-    /// names, to be released when the changes are applied or have come to nothing.
+    /// Only async-commit and 1PC prewrites use `memory`. They leave in-memory locks there and list
+    /// them in the response. The caller must release those locks once the changes are applied or
+    /// have failed.
     ///
     /// # Errors
     ///
-    /// [`Error::Key`](crate::Error::Key) if the state of a key is against it, and then nothing is to be written.
+    /// Returns [`Error::Key`](crate::Error::Key) if the state of a key prevents the command.
+    /// Nothing must be written in that case.
     fn run(&self, snapshot: &dyn Snapshot, memory: &Concurrency) -> Result<Outcome<Self::Answer>>;
 }
 
-/// The keys, each once, in the order in which they were first named.
+/// Deduplicates `keys`, preserving the order of first occurrence.
 fn distinct(keys: &[Bytes]) -> impl Iterator<Item = Key> {
     let mut seen = BTreeSet::new();
     keys.iter().filter(move |&key| seen.insert(key.clone())).map(|key| Key::new(key.clone()))
 }
 
-/// Bytes of a commit record, or of a rollback, for each of `keys`.
+/// Returns the total size in bytes of one commit or rollback record for each of `keys`.
 fn bytes_of_records(keys: &[Bytes]) -> usize {
     let record = Write::rollback(TimeStamp::ZERO, false).encode().len();
     keys.iter().map(|key| key::encoded_len(key.len()) + VERSION_BYTES + record).sum()
 }
 
-/// Of `ts`, those that are times and not "the newest"; the latest of them.
+/// Returns the highest timestamp in `ts`, ignoring the `TimeStamp::MAX` sentinel.
 fn latest(ts: &[TimeStamp]) -> Option<TimeStamp> {
     ts.iter().copied().filter(|&ts| ts != TimeStamp::MAX).max()
 }
 
-/// The latest of the timestamps by which something is written. "The newest" is none of them: nobody was given that.
+/// Returns the highest of the timestamps that a command will persist. `TimeStamp::MAX` is not valid
+/// there, so it is clamped to an ordinary timestamp that fails the future-timestamp check.
 fn latest_written(ts: impl IntoIterator<Item = TimeStamp>) -> Option<TimeStamp> {
     ts.into_iter().max().map(|ts| ts.min(TimeStamp(u64::MAX - 1)))
 }

@@ -1,7 +1,8 @@
-//! PessimisticLock: a transaction takes keys before it knows what it will do with them.
+//! The PessimisticLock command, with which a transaction locks keys before it knows what it will
+//! write.
 //!
-//! Waiting is not done here. A key that another transaction has is [`KeyError::Locked`]; the executor decides by
-//! [`WaitTimeout`] whether to wait for it, and runs the command again.
+//! The command never waits. It returns [`KeyError::Locked`] if another transaction holds a key. The
+//! executor then uses [`WaitTimeout`] to decide whether to wait and run the command again.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, key, limits, marks::mutant};
@@ -19,87 +20,93 @@ use crate::{
 /// A key to lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PessimisticKey {
-    /// The user's key.
+    /// The user key.
     pub key: Bytes,
-    /// It must not exist.
+    /// Fails the request if the key exists.
     pub should_not_exist: bool,
 }
 
-/// How long to wait for a key that somebody else has.
+/// How long to wait for a key that another transaction has locked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WaitTimeout {
-    /// As long as the store does by default.
+    /// Waits for the store's default timeout.
     #[default]
     Default,
-    /// Not at all.
+    /// Fails immediately.
     NoWait,
-    /// Milliseconds, at most what the store allows.
+    /// Waits for this many milliseconds, capped by the store's limit.
     Millis(u64),
 }
 
-/// What a request that has waited wants when its turn comes.
+/// How a lock request handles a version newer than its `for_update_ts`, typically after a lock
+/// wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WakeUpMode {
-    /// To be told that there is something newer, if so.
+    /// Returns a write conflict.
     #[default]
     Normal,
-    /// The lock in any case, and what is newer. For one key.
+    /// Acquires the lock anyway and returns the newer value. Allowed only for single-key requests.
     ForceLock,
 }
 
-/// Locks keys as of a time.
+/// Acquires pessimistic locks at `for_update_ts`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PessimisticLock {
-    /// What to lock.
+    /// The keys to lock.
     pub keys: Vec<PessimisticKey>,
-    /// The user's key at which the transaction will be decided.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// What the transaction has seen: a newer version is a conflict.
+    /// The timestamp at which the statement reads. A newer version is a write conflict.
     pub for_update_ts: TimeStamp,
-    /// Milliseconds after `start_ts` at which others may end the transaction.
+    /// The time in milliseconds after `start_ts` at which other clients may roll the transaction
+    /// back.
     pub ttl: u64,
-    /// The transaction will not commit below this; zero: it says nothing.
+    /// The lowest timestamp at which the transaction may commit, or zero if there is no bound.
     pub min_commit_ts: TimeStamp,
-    /// The transaction has no other lock yet, and can't be part of a deadlock. For the executor.
+    /// True if the transaction holds no other locks yet, so the executor can skip deadlock
+    /// detection.
     pub is_first_lock: bool,
-    /// For the executor.
+    /// How long the executor waits for a conflicting lock.
     pub wait_timeout: WaitTimeout,
-    /// What to do about something newer.
+    /// How to handle a version newer than `for_update_ts`.
     pub wake_up_mode: WakeUpMode,
-    /// Answer the values as of `for_update_ts`.
+    /// Returns each key's value at `for_update_ts`.
     pub return_values: bool,
-    /// Answer whether the keys exist.
+    /// Returns whether each key exists.
     pub check_existence: bool,
-    /// Leave keys alone that do not exist. Needs `return_values`.
+    /// Locks only the keys that exist. Requires `return_values`.
     pub lock_only_if_exists: bool,
 }
 
-/// What came of a key.
+/// The result of locking one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockedKey {
-    /// Its value, if values were asked for, or there was something newer.
+    /// The key's value. Set only if the request asked for values, or if the key was locked with a
+    /// conflict.
     pub value: Option<Bytes>,
-    /// Whether it exists, if that was asked for, or there was something newer.
+    /// Whether the key exists. Set only if the request needed to know, or if the key was locked
+    /// with a conflict.
     pub exists: bool,
-    /// As of when it was locked, if that is later than was asked for; zero: it is not.
+    /// The timestamp at which the key was actually locked, if that is above the requested
+    /// `for_update_ts`. Zero otherwise.
     pub locked_with_conflict_ts: TimeStamp,
 }
 
-/// Something newer than a request knows of.
+/// A version or lock that is newer than the request's `for_update_ts`.
 #[derive(Clone, Copy, Debug)]
 struct Newer {
-    /// Who wrote it; zero if that is not known.
+    /// The start timestamp of the writer, or zero if unknown.
     start_ts: TimeStamp,
-    /// When it was committed, or as of when the key is locked.
+    /// The version's commit timestamp, or the existing lock's `for_update_ts`.
     commit_ts: TimeStamp,
 }
 
-/// One result a key, in their order.
+/// The response to [`PessimisticLock`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PessimisticLockAnswer {
-    /// The results.
+    /// One result per key, in request order.
     pub results: Vec<LockedKey>,
 }
 
@@ -120,8 +127,10 @@ impl Command for PessimisticLock {
         true
     }
 
-    /// What it shows is a read as of `for_update_ts`, which outlives the lock: if others remove the lock, commit at
-    /// that very timestamp, and this request arrives once more, the transaction would go on with what it has seen.
+    /// The request reads at `for_update_ts`, and that read must stay valid even if the lock is
+    /// lost. Otherwise another transaction could remove the lock and commit at exactly that
+    /// timestamp. A duplicate of this request would then lock the key again, and the transaction
+    /// would continue with a stale value.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.for_update_ts])
     }
@@ -140,9 +149,9 @@ impl Command for PessimisticLock {
         _: &Concurrency,
     ) -> Result<Outcome<PessimisticLockAnswer>> {
         let refused = if self.wake_up_mode == WakeUpMode::ForceLock && 1 < self.keys.len() {
-            "only one key at a time can be locked with a conflict"
+            "cannot lock more than one key per request in ForceLock mode"
         } else if self.lock_only_if_exists && !self.return_values {
-            "lock_only_if_exists needs return_values"
+            "cannot use lock_only_if_exists without return_values"
         } else {
             ""
         };
@@ -158,7 +167,7 @@ impl Command for PessimisticLock {
             bytes += locked.value.as_ref().map_or(0, Bytes::len);
             results.push(locked);
             if 1 < results.len() && limits::COMMAND_ANSWER_BYTES_MAX < bytes {
-                let why = "the values of these keys are too large for one answer: lock fewer keys at once";
+                let why = "the values of these keys exceed the response size limit: lock fewer keys per request";
                 return Err(KeyError::InvalidRequest(why.to_owned()).into());
             }
         }
@@ -179,7 +188,7 @@ impl PessimisticLock {
                 Err(KeyError::locked(lock.info(&key)).into())
             }
             Some(lock) if !lock.is_pessimistic() => Err(KeyError::InvalidRequest(format!(
-                "transaction {} has prewritten the key that it asks to lock",
+                "cannot acquire pessimistic lock: transaction {} has already prewritten the key",
                 self.start_ts
             ))
             .into()),
@@ -188,7 +197,8 @@ impl PessimisticLock {
         }
     }
 
-    /// The transaction has the key already: an answer was lost, or it asks as of a later time.
+    /// Handles a key that the transaction has already locked. Either the request is a retry, or it
+    /// has a different `for_update_ts`.
     fn lock_again(
         &self,
         changes: &mut Changes,
@@ -201,7 +211,7 @@ impl PessimisticLock {
         if lock.for_update_ts < self.for_update_ts {
             lock.for_update_ts = self.for_update_ts;
             lock.is_locked_with_conflict = false;
-            // The transaction may have chosen another one since.
+            // The transaction may have switched to a different primary since it took the lock.
             lock.primary = self.primary.clone();
             lock.ttl = lock.ttl.max(self.ttl);
             lock.min_commit_ts = lock.min_commit_ts.max(self.min_commit_ts);
@@ -209,7 +219,8 @@ impl PessimisticLock {
         } else if self.for_update_ts < lock.for_update_ts {
             let found = Newer { start_ts: TimeStamp::ZERO, commit_ts: lock.for_update_ts };
             match self.wake_up_mode {
-                // The client learns as of when it has the key: its prewrite says so.
+                // Report the lock's actual `for_update_ts`, which the client must pass to its
+                // prewrite.
                 WakeUpMode::ForceLock => newer = Some(found),
                 WakeUpMode::Normal if lock.is_locked_with_conflict => {
                     return Err(self.conflict(key, found).into());
@@ -220,7 +231,7 @@ impl PessimisticLock {
         self.result(reader, wanted, key, newer)
     }
 
-    /// Nobody has the key.
+    /// Handles a key that is not locked.
     fn lock_free(
         &self,
         changes: &mut Changes,
@@ -232,7 +243,8 @@ impl PessimisticLock {
         let mut newer = None;
         if let Some((commit_ts, write)) = reader.seek_write(key, TimeStamp::MAX)? {
             if start_ts <= commit_ts && !mutant!("txn_locks_after_its_end") {
-                // A stale request must not bring back the lock of a transaction that has ended.
+                // A stale request must not recreate the lock of a transaction that has already
+                // ended.
                 let record = reader.txn_record(key, start_ts)?;
                 let key = key.user().clone();
                 if record.is_rollback() {
@@ -253,7 +265,7 @@ impl PessimisticLock {
         let result = self.result(reader, wanted, key, newer)?;
         if self.lock_only_if_exists && !result.exists {
             return match newer {
-                // "Locked with a conflict" would not be true.
+                // No lock is taken, so the response cannot report "locked with conflict".
                 Some(newer) => Err(self.conflict(key, newer).into()),
                 None => Ok(result),
             };
@@ -270,7 +282,8 @@ impl PessimisticLock {
         Ok(result)
     }
 
-    /// Nothing is newer than `as_of`, so that what is seen there is the newest change.
+    /// Returns the key's latest put or delete. The caller has checked that no version is newer than
+    /// `as_of`.
     fn last_change(
         &self,
         reader: &mut Reader<'_>,
@@ -283,7 +296,8 @@ impl PessimisticLock {
         })
     }
 
-    /// What was asked about the key; as of what is `newer`, if anything is.
+    /// Builds the result for one key. Reads at the timestamp of `newer` if it is set, and at
+    /// `for_update_ts` otherwise.
     fn result(
         &self,
         reader: &mut Reader<'_>,
@@ -304,7 +318,8 @@ impl PessimisticLock {
         }
         if wanted.should_not_exist && result.exists {
             return Err(match newer {
-                // The client has not seen it, and can't have decided that it is in the way.
+                // The key exists in a version that the client has not seen, so report a conflict
+                // and let the client retry.
                 Some(newer) => self.conflict(key, newer),
                 None => KeyError::AlreadyExist { key: key.user().clone() },
             }

@@ -1,4 +1,5 @@
-//! PessimisticRollback: a transaction lets go of keys that it had locked and will not write.
+//! The PessimisticRollback command, which releases pessimistic locks on keys that the transaction
+//! will not write.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -6,22 +7,24 @@ use types::{Bytes, TimeStamp};
 use super::{Command, Outcome, distinct};
 use crate::{Concurrency, Lock, changes::Changes, error::Result, reader::Reader};
 
-/// Removes pessimistic locks. It leaves no record: the transaction goes on.
+/// Removes pessimistic locks. It writes no rollback record, because the transaction may continue.
 ///
-/// A request without keys means all of the transaction in its region: [`find_locks`](crate::find_locks) gives those that
-/// [`is_for`](PessimisticRollback::is_for) wants, and each page is a command.
+/// A request without keys covers all of the transaction's pessimistic locks in the region. The
+/// caller pages through them with [`find_locks`](crate::find_locks) and
+/// [`matches`](PessimisticRollback::matches), and runs one command per page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PessimisticRollback {
-    /// The user's keys.
+    /// The user keys to unlock.
     pub keys: Vec<Bytes>,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// Locks that were taken later than this stay: a request overtook this one.
+    /// Locks with a higher `for_update_ts` are kept, because they come from a later request that
+    /// overtook this one.
     pub for_update_ts: TimeStamp,
 }
 
 impl PessimisticRollback {
-    /// Whether it removes `lock`.
+    /// Returns true if this command would remove `lock`.
     pub fn is_for(&self, lock: &Lock) -> bool {
         lock.is_pessimistic()
             && lock.start_ts == self.start_ts

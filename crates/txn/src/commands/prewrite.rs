@@ -1,10 +1,12 @@
-//! Prewrite: the first phase of a commit, or with asynchronous commit and in one phase the only one.
+//! The Prewrite command: the first phase of 2PC, and the only phase that async commit and 1PC wait
+//! for.
 //!
-//! Every key is checked and locked. A transaction that is to commit asynchronously also gets the earliest timestamp
-//! at which it may: above every read that there has been. A transaction in one phase is committed at it on the spot.
+//! Prewrite checks and locks every key. For async commit, it also computes a `min_commit_ts` above
+//! every earlier read. For 1PC, it commits the transaction at that timestamp immediately.
 //!
-//! If a timestamp can't be given, the *whole request* falls back to plain locks and answers zero: this module begins
-//! anew without the wish, so that a request never leaves a mixture behind. Different requests of one transaction may.
+//! If no acceptable timestamp exists, the *whole request* falls back to ordinary 2PC locks and
+//! returns a zero timestamp. The fallback reruns the request from the start, so one request never
+//! writes a mix of lock types. Different requests of the same transaction can still do so.
 
 use std::collections::BTreeMap;
 
@@ -22,109 +24,120 @@ use crate::{
     write::{SHORT_VALUE_MAX, Write, WriteKind},
 };
 
-/// Bytes of other people's locks after which no more are looked for. Who asked ends those transactions and comes again.
+/// A prewrite stops collecting conflicting locks once they exceed this many bytes. The client
+/// resolves the reported locks and retries.
 const LOCKED_BYTES_MAX: usize = 1 << 20;
 
-/// What a transaction does to a key.
+/// The operation that a mutation performs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MutationOp {
-    /// Sets a value.
+    /// Writes a value.
     #[default]
     Put,
-    /// Removes the key.
+    /// Deletes the key.
     Del,
-    /// Leaves it as it is, but nobody else may change it at the same time.
+    /// Locks the key against concurrent writes without changing it.
     Lock,
-    /// Sets the value of a key that must not exist.
+    /// Writes a value, and fails if the key already exists.
     Insert,
-    /// Nothing, but the key must not exist.
+    /// Writes nothing, but fails if the key exists.
     CheckNotExists,
 }
 
-/// What a pessimistic transaction says about its lock on a key.
+/// How the prewrite of a pessimistic transaction checks a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PessimisticAction {
-    /// It has none and needs none.
+    /// The key has no pessimistic lock and does not need one.
     #[default]
     Skip,
-    /// It has one, which must be there.
+    /// The transaction's pessimistic lock must be present on the key.
     DoPessimisticCheck,
-    /// It has none, and the key must not have been written since the start.
+    /// The key has no pessimistic lock, and must not have been written since `start_ts`.
     DoConstraintCheck,
 }
 
-/// How much of what clients assert is checked.
+/// Controls which client assertions are checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AssertionLevel {
-    /// Nothing.
+    /// Checks no assertions.
     #[default]
     Off,
-    /// What costs nothing.
+    /// Checks assertions only on keys whose write records the prewrite reads anyway.
     Fast,
-    /// Everything.
+    /// Checks all assertions.
     Strict,
 }
 
-/// One change of a transaction.
+/// A transaction's operation on one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mutation {
-    /// What is done.
+    /// The operation to perform.
     pub op: MutationOp,
-    /// The user's key.
+    /// The user key.
     pub key: Bytes,
-    /// The value of [`MutationOp::Put`] and [`MutationOp::Insert`].
+    /// The value, for [`MutationOp::Put`] and [`MutationOp::Insert`].
     pub value: Bytes,
-    /// What the client claims about the key.
+    /// The client's assertion about whether the key exists.
     pub assertion: Assertion,
-    /// For pessimistic transactions.
+    /// The check to perform if the transaction is pessimistic.
     pub pessimistic: PessimisticAction,
 }
 
-/// Locks keys and writes values.
+/// Locks the keys of a transaction and stages their new values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prewrite {
-    /// What is done to which key. Of several changes of one key the last counts.
+    /// The mutations. If a key appears more than once, its last mutation wins.
     pub mutations: Vec<Mutation>,
-    /// The user's key at which the transaction is decided.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// Milliseconds after `start_ts` at which others may end the transaction.
+    /// The time in milliseconds after `start_ts` at which other clients may roll the transaction
+    /// back.
     pub lock_ttl: u64,
-    /// About how many keys the transaction has.
+    /// The approximate number of keys in the transaction.
     pub txn_size: u64,
-    /// As of when the transaction locked its keys; zero: it is optimistic.
+    /// The timestamp at which a pessimistic transaction locked its keys. Zero for optimistic
+    /// transactions.
     pub for_update_ts: TimeStamp,
-    /// It will not commit below this; zero: it says nothing.
+    /// The lowest timestamp at which the transaction may commit, or zero if there is no bound.
     pub min_commit_ts: TimeStamp,
-    /// It must not be given a commit timestamp above this; zero: any will do.
+    /// The highest commit timestamp that the store may choose, or zero if there is no bound.
     pub max_commit_ts: TimeStamp,
-    /// Asks for asynchronous commit. A list of secondaries does not: some clients always send one.
+    /// Requests async commit. A non-empty `secondaries` does not imply this, because some clients
+    /// always send the list.
     pub use_async_commit: bool,
-    /// Asks for a commit in one phase: these are all keys of the transaction.
+    /// Requests one-phase commit. The mutations must cover the whole transaction.
     pub try_one_pc: bool,
-    /// All keys but the primary, for asynchronous commit, if the primary is among the mutations.
+    /// All keys except the primary. Used for async commit, in the request that contains the
+    /// primary.
     pub secondaries: Vec<Bytes>,
-    /// Which assertions are checked.
+    /// Controls which assertions are checked.
     pub assertion_level: AssertionLevel,
-    /// The client may have sent this before.
+    /// True if the client may have sent this request before.
     pub is_retry: bool,
-    /// By index of the mutation: its pessimistic lock must have been taken as of just then.
+    /// Pairs of a mutation index and the exact `for_update_ts` that the mutation's pessimistic lock
+    /// must have.
     pub for_update_ts_constraints: Vec<(usize, TimeStamp)>,
-    /// Optimistic transactions: the client knows that there is nothing newer.
+    /// Skips the write conflict check of an optimistic transaction. The client guarantees that
+    /// there are no newer versions.
     pub skip_constraint_check: bool,
 }
 
-/// How a prewrite ended.
+/// The response to [`Prewrite`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrewriteAnswer {
-    /// Why nothing was written; the locks that are in the way, or one other reason. Empty: it was.
+    /// Either the conflicting locks or a single other error. Empty on success. Nothing is written
+    /// if there is an error.
     pub errors: Vec<KeyError>,
-    /// With asynchronous commit: the transaction commits at or above this. Zero: it falls back to two phases.
+    /// For async commit, the lowest timestamp at which the transaction may commit. Zero means that
+    /// it falls back to 2PC.
     pub min_commit_ts: TimeStamp,
-    /// In one phase: the transaction is committed at this. Zero: it falls back to two phases.
+    /// For 1PC, the timestamp at which the transaction committed. Zero means that it falls back to
+    /// 2PC.
     pub one_pc_commit_ts: TimeStamp,
-    /// Stored keys whose locks are in [`Concurrency`] until the changes are applied or have come to nothing.
+    /// The encoded keys of the in-memory locks, which stay in [`Concurrency`] until the changes are
+    /// applied or have failed.
     pub memory_locks: Vec<Bytes>,
 }
 
@@ -135,7 +148,7 @@ impl Command for Prewrite {
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
     }
 
-    /// Every lock names the primary, which can be as long as any key.
+    /// Every lock contains the primary key, which can be as long as any other key.
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Put, self.primary.clone(), self.start_ts, self.lock_ttl);
         let lock = lock.encode().len();
@@ -143,12 +156,12 @@ impl Command for Prewrite {
         locks.map(|one| key::encoded_len(one.key.len()) + lock + one.value.len()).sum()
     }
 
-    /// One that only deletes brings locks, and takes more away in the end.
+    /// A delete-only prewrite adds locks, but it ultimately frees more space than it uses.
     fn brings_data(&self) -> bool {
         self.mutations.iter().any(|mutation| mutation.op != MutationOp::Del)
     }
 
-    /// To see that a key does not exist is a read.
+    /// Checking that a key does not exist counts as a read at `start_ts`.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         let reads = |op| matches!(op, MutationOp::Insert | MutationOp::CheckNotExists);
         let is_read = self.mutations.iter().any(|mutation| reads(mutation.op));
@@ -209,11 +222,11 @@ impl Command for Prewrite {
             }
             return Ok(Outcome::new(Changes::new(), answer));
         }
-        unreachable!("two phases need no timestamp, and never fall back")
+        unreachable!("a 2PC prewrite needs no commit timestamp and cannot fall back")
     }
 }
 
-/// How the transaction is to be committed.
+/// The commit protocol that an attempt uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     TwoPhase,
@@ -221,43 +234,44 @@ enum Mode {
     OnePhase,
 }
 
-/// How an attempt ended.
+/// The outcome of an attempt.
 enum End {
-    /// All keys were gone through.
+    /// The attempt ran to completion, although it may have found conflicting locks.
     Prewritten,
-    /// No timestamp can be given.
+    /// No acceptable commit timestamp exists, so the request must fall back to 2PC.
     FallBack,
-    /// The transaction is committed already: an answer got lost, and this is asked again.
+    /// The transaction has already committed, and this request is a retry.
     Committed(TimeStamp),
 }
 
-/// What the lock on a key means for the mutation.
+/// The lock state of a key that the prewrite can proceed with.
 enum Found {
-    /// There is none.
+    /// The key is not locked.
     Free,
-    /// The transaction's own pessimistic lock.
+    /// The key has this transaction's pessimistic lock.
     Pessimistic(Lock),
-    /// The transaction's own lock of an earlier prewrite.
+    /// The key has this transaction's lock from an earlier prewrite.
     Prewritten(Lock),
 }
 
-/// One pass over the mutations.
+/// The state of one pass over the mutations.
 struct Attempt<'a> {
     request: &'a Prewrite,
     mode: Mode,
     reader: Reader<'a>,
     memory: &'a Concurrency,
     changes: Changes,
-    /// Locks that others have, and their bytes.
+    /// The conflicting locks of other transactions. `locked_bytes` is their total size.
     locked: Vec<KeyError>,
     locked_bytes: usize,
-    /// The first claim of the client that is not so.
+    /// The first failed assertion.
     assertion: Option<KeyError>,
-    /// Stored keys of the locks that were put into `memory`.
+    /// The encoded keys of the locks that were inserted into `memory`.
     published: Vec<Bytes>,
-    /// The largest timestamp chosen so far.
+    /// The highest `min_commit_ts` chosen so far.
     commit_ts: TimeStamp,
-    /// What becomes commit records: the key, its lock, whether there is a pessimistic lock to remove.
+    /// The keys to commit with 1PC. Each entry has the key, its lock, and whether a pessimistic
+    /// lock must be removed.
     one_phase: Vec<(Key, Lock, bool)>,
 }
 
@@ -312,7 +326,8 @@ impl<'a> Attempt<'a> {
                         break;
                     }
                 }
-                // It says that data are damaged. What else is wrong may explain it.
+                // A failed assertion suggests data corruption. Report it last, because another
+                // error may explain it.
                 KeyError::AssertionFailed { .. } => {
                     self.assertion.get_or_insert(error);
                 }
@@ -323,7 +338,7 @@ impl<'a> Attempt<'a> {
             return Err(error.into());
         }
         if self.mode != Mode::TwoPhase && self.commit_ts == TimeStamp::ZERO {
-            // Nothing was locked; what was read still asks for a commit above it.
+            // No key was locked, but the transaction must still commit above all earlier reads.
             let max_ts = self.memory.max_ts();
             self.commit_ts = self.earliest_commit(max_ts, TimeStamp::ZERO, TimeStamp::ZERO);
             if self.is_too_late(self.commit_ts) {
@@ -337,7 +352,7 @@ impl<'a> Attempt<'a> {
         Ok(End::Prewritten)
     }
 
-    /// Whether an error may be there because the transaction is committed already.
+    /// Returns true if `error` could be caused by this transaction having already committed.
     fn may_come_from_a_commit(&self, error: &KeyError) -> bool {
         match error {
             KeyError::WriteConflict { conflict_commit_ts, .. } => {
@@ -353,7 +368,7 @@ impl<'a> Attempt<'a> {
     fn prewrite(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<()> {
         if mutation.op == MutationOp::CheckNotExists && self.request.is_pessimistic() {
             return Err(KeyError::InvalidRequest(
-                "a pessimistic transaction can't check in its prewrite that a key does not exist"
+                "cannot prewrite a CheckNotExists mutation in a pessimistic transaction"
                     .into(),
             )
             .into());
@@ -388,7 +403,8 @@ impl<'a> Attempt<'a> {
         let mut was_locked = false;
         let mut last_change = LastChange::Unknown;
         if let Found::Pessimistic(old) = found {
-            // It may have been pushed, and lengthened, since.
+            // The pessimistic lock's TTL and `min_commit_ts` may have been raised since it was
+            // acquired.
             lock.ttl = lock.ttl.max(old.ttl);
             lock.min_commit_ts = lock.min_commit_ts.max(old.min_commit_ts);
             lock.for_update_ts = lock.for_update_ts.max(old.for_update_ts);
@@ -405,7 +421,7 @@ impl<'a> Attempt<'a> {
         self.write(key, mutation, lock, was_locked)
     }
 
-    /// Locks a key that was prewritten before.
+    /// Handles a key that this transaction has already prewritten.
     fn again(&mut self, lock: &Lock) -> Result<()> {
         match self.mode {
             Mode::TwoPhase => Ok(()),
@@ -413,12 +429,13 @@ impl<'a> Attempt<'a> {
                 self.commit_ts = self.commit_ts.max(lock.min_commit_ts);
                 Ok(())
             }
-            // An earlier request fell back.
+            // An earlier request fell back to 2PC, so this one must too.
             Mode::Async | Mode::OnePhase => Err(self.too_late(lock.min_commit_ts)),
         }
     }
 
-    /// Step 1 and 2: the lock that is there.
+    /// Checks the key's existing lock, if any, and verifies that a required pessimistic lock is
+    /// present.
     fn check_lock(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<Found> {
         let request = self.request;
         let must_be_locked = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
@@ -428,7 +445,8 @@ impl<'a> Attempt<'a> {
         };
         let Some(lock) = self.reader.load_lock(key)? else {
             if must_be_locked && request.is_pessimistic() {
-                // The lock is made up for if nobody can have written meanwhile what it kept others from writing.
+                // A lost pessimistic lock can be amended if the key has had no writes since the
+                // transaction started.
                 let newest = self.reader.seek_write(key, TimeStamp::MAX)?;
                 let is_newer = |(commit_ts, _): &(TimeStamp, Write)| request.start_ts <= *commit_ts;
                 if newest.as_ref().is_some_and(is_newer) && !mutant!("txn_lost_locks_are_made_up") {
@@ -443,7 +461,8 @@ impl<'a> Attempt<'a> {
             }
             let mut info = lock.info(key);
             if request.is_pessimistic() {
-                // The transaction has waited for its locks already, and asks to resolve this one at once.
+                // The transaction has already waited for its pessimistic locks. A zero TTL makes
+                // the client resolve this lock immediately.
                 info.ttl = 0;
             }
             return Err(KeyError::locked(info).into());
@@ -453,21 +472,23 @@ impl<'a> Attempt<'a> {
         }
         if !request.is_pessimistic() {
             return Err(KeyError::InvalidRequest(format!(
-                "transaction {} has a pessimistic lock, and prewrites as an optimistic one",
+                "cannot prewrite optimistically: transaction {} holds a pessimistic lock on the key",
                 request.start_ts
             ))
             .into());
         }
         let constraint = request.for_update_ts_constraints.iter().find(|(of, _)| *of == index);
         if constraint.is_some_and(|(_, ts)| lock.for_update_ts != *ts) {
-            // The lock was lost, and a stale request has taken it again over other people's writes.
+            // The original lock was lost, and a stale request acquired it again. Other transactions
+            // may have written the key in between.
             return Err(lost().into());
         }
         Ok(Found::Pessimistic(lock))
     }
 
-    /// In place of step 3, where nobody else can have written: nothing of this transaction. A request that was on its way
-    /// for long must not begin anew what has ended meanwhile.
+    /// Checks that the transaction has not already committed or rolled back on `key`, so that a
+    /// delayed request cannot revive it. Used instead of `check_newer` when the conflict check is
+    /// skipped.
     fn check_own(&mut self, key: &Key) -> Result<()> {
         let start_ts = self.request.start_ts;
         let record = self.reader.txn_record(key, start_ts)?;
@@ -479,7 +500,8 @@ impl<'a> Attempt<'a> {
         Err(self.request.conflict(key, (start_ts, ended_at), reason).into())
     }
 
-    /// Step 3: nothing newer, and no rollback of this transaction. Returns the newest record.
+    /// Checks for write conflicts, for a rollback of this transaction, and for an existing key
+    /// where none is allowed. Returns the newest write record.
     fn check_newer(
         &mut self,
         mutation: &Mutation,
@@ -509,14 +531,16 @@ impl<'a> Attempt<'a> {
                 }
                 if request.for_update_ts < commit_ts {
                     if write.kind == WriteKind::Rollback {
-                        // Rollbacks of others may come while this transaction has its lock.
+                        // Other transactions can write rollback records even while this one holds
+                        // the lock, so skip the record.
                         newest = self.reader.seek_write(key, TimeStamp(commit_ts.0 - 1))?;
                         continue;
                     }
                     let key = key.user().clone();
                     return Err(KeyError::PessimisticLockNotFound { start_ts, key }.into());
                 }
-                // Written before the keys were locked, after the start: this transaction's rollback may lie below.
+                // The record is between `start_ts` and `for_update_ts`, which is not a conflict.
+                // This transaction's own rollback record may still be below it.
                 if self.reader.txn_record(key, start_ts)?.is_rollback() {
                     return Err(conflict(ConflictReason::SelfRolledBack).into());
                 }
@@ -530,7 +554,8 @@ impl<'a> Attempt<'a> {
         Ok(newest)
     }
 
-    /// Step 5: what the client claims about the key.
+    /// Checks the client's assertion about the key. `skipped` is true if the conflict check was
+    /// skipped.
     fn check_assertion(&mut self, mutation: &Mutation, key: &Key, skipped: bool) -> Result<()> {
         let is_checked = match self.request.assertion_level {
             AssertionLevel::Off => false,
@@ -551,7 +576,8 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
         if skipped {
-            // The transaction may have been rolled back and overtaken: then that is the reason to give.
+            // The transaction may have been rolled back, and another one may have written the key
+            // since. In that case, report the conflict instead of the assertion.
             self.check_newer(mutation, key)?;
         }
         let (existing_commit_ts, existing_start_ts) =
@@ -566,7 +592,8 @@ impl<'a> Attempt<'a> {
         .into())
     }
 
-    /// The earliest commit that nobody can miss who has read up to `max_ts`.
+    /// Returns the lowest commit timestamp that is above all reads up to `max_ts` and satisfies the
+    /// transaction's own bounds.
     fn earliest_commit(
         &self,
         max_ts: TimeStamp,
@@ -588,7 +615,8 @@ impl<'a> Attempt<'a> {
         KeyError::CommitTsTooLarge { start_ts, min_commit_ts }.into()
     }
 
-    /// Writes the lock and the value, or remembers them to be committed at once.
+    /// Writes the lock and any long value. For 1PC, queues the lock to be committed instead of
+    /// writing it.
     fn write(
         &mut self,
         key: &Key,
@@ -626,7 +654,7 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// One phase: the record that a commit would make of the lock.
+    /// Writes the 1PC commit record for `lock`, and removes the pessimistic lock if there is one.
     fn commit_at_once(&mut self, key: &Key, lock: Lock, was_locked: bool) {
         let Some(kind) = lock.write_kind() else { return };
         let write = Write {
@@ -646,7 +674,8 @@ impl Prewrite {
         self.for_update_ts != TimeStamp::ZERO
     }
 
-    /// This transaction lost against the one that started and was committed at `winner`.
+    /// Builds a write conflict error. `winner` holds the start and commit timestamps of the
+    /// conflicting transaction.
     fn conflict(
         &self,
         key: &Key,
@@ -663,13 +692,14 @@ impl Prewrite {
         }
     }
 
-    /// Whether it is known that nobody can have written the key since the transaction decided to.
+    /// Returns true if the write conflict check can be skipped for `mutation`.
     fn skips_check(&self, mutation: &Mutation) -> bool {
         if !self.is_pessimistic() {
             return self.skip_constraint_check;
         }
         match mutation.pessimistic {
-            // Sent again, the transaction may have ended between.
+            // A retried request needs the check, because the transaction may have ended since the
+            // first attempt.
             PessimisticAction::Skip => !self.is_retry,
             PessimisticAction::DoPessimisticCheck => true,
             PessimisticAction::DoConstraintCheck => false,

@@ -1,4 +1,5 @@
-//! ResolveLock: transactions that are decided are ended on keys that still have their locks.
+//! The ResolveLock command, which commits or rolls back the leftover locks of transactions whose
+//! outcome is known.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +9,23 @@ use types::{Bytes, TimeStamp};
 use super::{Command, Outcome, distinct, settle};
 use crate::{Concurrency, changes::Changes, error::Result, reader::Reader};
 
-/// Ends transactions on keys, as their primaries decided.
+/// Commits or rolls back locks according to the outcome recorded at their primaries.
 ///
-/// All forms of the request come to it. A request that names its keys names them here; one for a whole region is
-/// paged: [`find_locks`](crate::find_locks) gives keys, and each page is a command. A key that has no lock of these
-/// transactions (any more) is passed over, so that the command can be repeated.
+/// Every form of the ResolveLock request maps to this command. A request that lists keys passes
+/// them in directly. A request for a whole region pages through [`find_locks`](crate::find_locks)
+/// and runs one command per page. Keys that are not locked by one of the transactions are skipped,
+/// so the command is idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolveLocks {
-    /// The user's keys.
+    /// The user keys to resolve.
     pub keys: Vec<Bytes>,
-    /// By start timestamp, when each transaction was committed; zero if it was rolled back.
+    /// Maps each transaction's start timestamp to its commit timestamp, or to zero if it was rolled
+    /// back.
     pub txns: BTreeMap<TimeStamp, TimeStamp>,
 }
 
 impl Command for ResolveLocks {
-    /// How many locks were there.
+    /// The number of locks that were resolved.
     type Answer = usize;
 
     fn keys(&self) -> Vec<Bytes> {
@@ -33,7 +36,7 @@ impl Command for ResolveLocks {
         super::bytes_of_records(&self.keys)
     }
 
-    /// When they are committed.
+    /// Returns the highest commit timestamp in the request.
     fn latest_ts(&self) -> Option<TimeStamp> {
         super::latest_written(self.txns.values().copied())
     }

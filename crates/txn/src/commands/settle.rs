@@ -1,4 +1,4 @@
-//! How a transaction ends on a key. Several commands come to it.
+//! Helpers that commit or roll back a transaction on a single key, shared by several commands.
 
 use types::{TimeStamp, marks::mutant};
 
@@ -11,19 +11,20 @@ use crate::{
     write::Write,
 };
 
-/// Refuses a commit that nobody can be given: it would lie in the past of its own transaction.
+/// Rejects a commit timestamp that is not greater than the start timestamp.
 pub(super) fn check_commit_ts(start_ts: TimeStamp, commit_ts: TimeStamp) -> Result<(), KeyError> {
     if start_ts < commit_ts {
         return Ok(());
     }
     Err(KeyError::InvalidRequest(format!(
-        "transaction {start_ts} can't be committed at {commit_ts}: not after its start"
+        "cannot commit transaction {start_ts} at {commit_ts}: commit_ts must be greater than start_ts"
     )))
 }
 
-/// Commits the lock of the transaction on `key`, which the caller has loaded.
+/// Commits `lock`, which the caller has loaded from `key`.
 ///
-/// A pessimistic lock was left behind by a transaction that did not prewrite the key: it goes, and leaves no record.
+/// A leftover pessimistic lock means that the transaction never prewrote the key. Such a lock is
+/// removed without writing a record.
 pub(super) fn commit_lock(
     changes: &mut Changes,
     key: &Key,
@@ -43,7 +44,8 @@ pub(super) fn commit_lock(
     if let Some(kind) = lock.write_kind().filter(|_| !is_forgotten) {
         let write = Write {
             short_value: lock.short_value,
-            // The record takes the place in which a transaction that started then was rolled back.
+            // This record overwrites the rollback record of any transaction that started at
+            // `commit_ts`, so preserve that rollback as a flag.
             has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts)
                 && !mutant!("txn_commit_replaces_a_rollback"),
             last_change: lock.last_change,
@@ -55,7 +57,7 @@ pub(super) fn commit_lock(
     Ok(())
 }
 
-/// Rolls the transaction of `lock` back on `key`, which the caller has loaded.
+/// Rolls back `lock`, which the caller has loaded from `key`.
 pub(super) fn rollback_lock(
     changes: &mut Changes,
     reader: &mut Reader<'_>,
@@ -70,20 +72,25 @@ pub(super) fn rollback_lock(
             }
             put_rollback(changes, key, lock.start_ts, overlapped, is_protected);
         }
-        // A pessimistic lock that came too late; what was decided stays.
+        // The transaction has already ended, so this is a stale pessimistic lock. Keep the existing
+        // record.
         TxnRecord::Own { .. } | TxnRecord::OverlappedRollback => {}
     }
     changes.delete_lock(key);
     Ok(())
 }
 
-/// Whether the record of a rollback of this lock has to be protected: the primary's decides the transaction.
+/// Returns true if `lock` is the primary lock. Its rollback record must be protected, because it
+/// decides the transaction.
 pub(super) fn decides(key: &Key, lock: &Lock) -> bool {
     lock.primary == key.user()
 }
 
-/// Keeps the transaction `start_ts` from ever prewriting `key`, on which it has neither lock nor record.
-/// `foreign` is another transaction's lock there, `overlapped` another one's record at `start_ts`.
+/// Rolls back transaction `start_ts` on a key where it has neither a lock nor a record, so that a
+/// late prewrite fails.
+///
+/// `foreign` is another transaction's lock on the key. `overlapped` is another transaction's commit
+/// record at `start_ts`.
 pub(super) fn rollback_missing(
     changes: &mut Changes,
     key: &Key,
@@ -97,17 +104,19 @@ pub(super) fn rollback_missing(
         && lock.min_commit_ts <= start_ts
         && !lock.rollback_ts.contains(&start_ts)
     {
-        // It may commit at `start_ts`, and its record would take this rollback's place.
+        // The lock's owner may commit at exactly `start_ts` and overwrite the rollback record, so
+        // also note the rollback in the lock.
         lock.rollback_ts.push(start_ts);
         changes.put_lock(key, &lock);
     }
     put_rollback(changes, key, start_ts, overlapped, is_protected);
 }
 
-/// Writes the record of a rollback, or, if a commit has its place, notes it in the commit's record.
+/// Writes a rollback record. If a commit record already exists at that timestamp, sets its
+/// overlapped rollback flag instead.
 ///
-/// That is done for every rollback and not only for those that decide a transaction: a client that gives up a
-/// transaction without any lock yet relies on it too, when its prewrite comes late.
+/// This applies to every rollback, not only to protected ones. A client that aborts before any of
+/// its locks exist relies on the record to block its own delayed prewrite.
 fn put_rollback(
     changes: &mut Changes,
     key: &Key,

@@ -1,4 +1,4 @@
-//! What goes under a safe point, and what stays.
+//! Tests which versions GC removes and keeps, and the paged scans for garbage and locks.
 
 use engine::Family;
 use txn::{Lock, LockKind, Write, WriteKind, commands::Gc, find_locks, gc::find_garbage};
@@ -10,7 +10,8 @@ fn gc(store: &mut Store, keys: &[&str], safe_point: u64, limit: usize) -> Vec<By
     store.run(&Gc { keys: list(keys), safe_point: ts(safe_point), limit }).unwrap()
 }
 
-/// Three versions, the oldest with a long value; a rollback and a lock between.
+/// Returns a store with three versions of `k`, the oldest of which is in the `default` column
+/// family. A rollback record and a lock record precede the newest version.
 fn versions() -> Store {
     let store = Store::new();
     store.put_committed("k", 4, 5, "oldest");
@@ -38,7 +39,7 @@ fn nothing_above_the_safe_point_is_touched() {
     gc(&mut store, &["k"], 4, 100);
     assert_eq!(store.all(), before);
     gc(&mut store, &["k"], 5, 100);
-    assert_eq!(store.all(), before, "one version at the safe point is the newest");
+    assert_eq!(store.all(), before, "the only version at or below the safe point must be kept");
 }
 
 #[test]
@@ -48,7 +49,7 @@ fn a_deletion_goes_with_what_it_hides_and_never_before_it() {
         store.put_write("k", 30, &Write::new(WriteKind::Delete, ts(29)));
         loop {
             let rest = gc(&mut store, &["k"], 40, limit);
-            assert_eq!(store.got("k", 40), None, "cut off at {limit}");
+            assert_eq!(store.got("k", 40), None, "deleted key became visible with limit {limit}");
             if rest.is_empty() {
                 break;
             }
@@ -76,7 +77,7 @@ fn keys_with_garbage_are_found_page_by_page() {
     }
     assert_eq!(found, list(["b", "k", "m"]));
     let (keys, rest) = find_garbage(snapshot.as_ref(), &KeyRange::all(), ts(16), 10, 1).unwrap();
-    assert_eq!((keys, rest), (list::<&str>([]), Some(bytes("b"))), "a page takes bounded time");
+    assert_eq!((keys, rest), (list::<&str>([]), Some(bytes("b"))), "the page should end at the scan limit");
 }
 
 #[test]
@@ -93,6 +94,6 @@ fn locks_are_found_page_by_page() {
     };
     assert_eq!(find(&KeyRange::all(), 2), (list(["a", "b"]), Some(bytes("c"))));
     assert_eq!(find(&KeyRange::new("c", ""), 2), (list(["c"]), None));
-    assert_eq!(find(&KeyRange::new("a", "b"), 2), (list(["a"]), None), "the end is not in it");
+    assert_eq!(find(&KeyRange::new("a", "b"), 2), (list(["a"]), None), "the end key should be excluded");
     assert_eq!(find(&KeyRange::new("c", "a"), 2), (list::<&str>([]), None));
 }

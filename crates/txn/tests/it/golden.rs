@@ -1,29 +1,32 @@
-//! Runs the scripts of `tests/golden`: each begins with the property that it shows, then commands, then what they
-//! answered and which records they wrote. `anomaly/` is the place to begin reading.
+//! Runs the golden scripts in `tests/golden`. Each script starts with a comment that states the
+//! property under test. It then lists commands, followed by their responses and the records they
+//! wrote. The scripts in `anomaly/` are a good introduction.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p txn --test it golden::` writes them anew; keep only a difference that you can
-//! explain. START, COMMIT and the like are timestamps: `12`, `5ms` for five milliseconds, or `max`. `size/300` is a
-//! value of 300 bytes. What is shown of a record is what it says beside nothing, zero and unknown.
+//! Regenerate the scripts with `UPDATE_GOLDENFILES=1 cargo test -p txn --test it golden::`, and
+//! review every difference.
 //!
-//! | command | what it does |
+//! START, COMMIT and similar arguments are timestamps: `12`, `5ms` for five milliseconds, or `max`.
+//! `size/300` is a 300-byte value. The output omits record fields that are empty, zero or unknown.
+//!
+//! | command | description |
 //! |---|---|
-//! | `given START COMMIT a=1 delete/b lock/c` | a whole transaction, to begin with |
-//! | `get VERSION KEY`, `batch-get VERSION KEY…` | reads; `isolation=rc\|rc-check-ts`, `resolved=START`, `committed=START`; of one key `commit-ts` |
-//! | `scan VERSION from=a to=b limit=9 reverse keys sample=2` | the same over a range |
-//! | `prewrite START a=1 insert/b=2 delete/c lock/d check-not-exists/e` | the first key is the primary, unless `primary=`; `ttl=`, `min-commit=`, `async`, `one-phase`, `max-commit=`, `retry`, `skip-check`, `exists=KEY`, `absent=KEY`, `assertions=fast` |
-//! | `prewrite … for-update=TS` | of a pessimistic transaction, which has locked all keys but `unlocked=KEY` and `unique=KEY`; `expect=KEY@TS` |
-//! | `commit START COMMIT KEY…` | `missing-is-success` as the course has it |
+//! | `given START COMMIT a=1 delete/b lock/c` | prewrites and commits a transaction, as test setup |
+//! | `get VERSION KEY`, `batch-get VERSION KEY…` | point reads, with options `isolation=rc\|rc-check-ts`, `resolved=START`, `committed=START` and (`get` only) `commit-ts` |
+//! | `scan VERSION from=a to=b limit=9 reverse keys sample=2` | range read, with the same options |
+//! | `prewrite START a=1 insert/b=2 delete/c lock/d check-not-exists/e` | Prewrite, with options `primary=` (default: the first key), `ttl=`, `min-commit=`, `async`, `one-phase`, `max-commit=`, `retry`, `skip-check`, `exists=KEY`, `absent=KEY`, `assertions=fast` |
+//! | `prewrite … for-update=TS` | pessimistic Prewrite, which expects locks on all keys except `unlocked=KEY` and `unique=KEY`; `expect=KEY@TS` requires a specific `for_update_ts` |
+//! | `commit START COMMIT KEY…` | Commit; `missing-is-success` selects the TinyKV course behaviour |
 //! | `rollback START KEY…`, `cleanup START KEY now=TS` | BatchRollback and Cleanup |
-//! | `check-txn-status START PRIMARY now=TS caller=TS` | `rollback-if-not-exist`, `force-sync-commit`, `resolving-pessimistic-lock`, `verify-is-primary` |
-//! | `check-secondary-locks START KEY…` | |
-//! | `resolve START COMMIT KEY…`, `resolve-all START@COMMIT…` | ResolveLock with its keys, or over a region; COMMIT 0 is a rollback |
-//! | `heart-beat START PRIMARY ttl=MS` | |
-//! | `pessimistic-lock START FOR_UPDATE KEY…` | `primary=`, `ttl=`, `min-commit=`, `values`, `existence`, `only-if-exists`, `force`, `absent=KEY` |
-//! | `pessimistic-rollback START FOR_UPDATE KEY…` | without keys: of the whole region |
-//! | `scan-lock MAX_VERSION`, `gc SAFE_POINT limit=9`, `delete-keys` | with `from=` and `to=` |
-//! | `records KEY`, `find-txn START` | MvccGetByKey, MvccGetByStartTs |
-//! | `max-ts` | the largest timestamp that anybody read at |
-//! | `… later`, `arrive` | a command is decided, and its records are on their way through the log until they arrive |
+//! | `check-txn-status START PRIMARY now=TS caller=TS` | CheckTxnStatus, with options `rollback-if-not-exist`, `force-sync-commit`, `resolving-pessimistic-lock`, `verify-is-primary` |
+//! | `check-secondary-locks START KEY…` | CheckSecondaryLocks |
+//! | `resolve START COMMIT KEY…`, `resolve-all START@COMMIT…` | ResolveLock for given keys or for the whole region; COMMIT 0 rolls back |
+//! | `heart-beat START PRIMARY ttl=MS` | TxnHeartBeat |
+//! | `pessimistic-lock START FOR_UPDATE KEY…` | PessimisticLock, with options `primary=`, `ttl=`, `min-commit=`, `values`, `existence`, `only-if-exists`, `force`, `absent=KEY` |
+//! | `pessimistic-rollback START FOR_UPDATE KEY…` | PessimisticRollback, for the whole region if no keys are given |
+//! | `scan-lock MAX_VERSION`, `gc SAFE_POINT limit=9`, `delete-keys` | ScanLock, GC and DeleteKeys over the range given by `from=` and `to=` |
+//! | `records KEY`, `find-txn START` | MvccGetByKey and MvccGetByStartTs |
+//! | `max-ts` | prints the highest read timestamp so far |
+//! | `… later`, `arrive` | `later` runs a command but leaves its changes pending, as if in the Raft log; `arrive` applies them |
 
 mod arguments;
 mod draw;
@@ -58,7 +61,7 @@ fn scripts() {
         }
     }
     scripts.sort();
-    assert!(100 <= scripts.len(), "only {} scripts were found", scripts.len());
+    assert!(100 <= scripts.len(), "expected at least 100 scripts, found {}", scripts.len());
     for script in scripts {
         run(&script);
     }
@@ -66,8 +69,8 @@ fn scripts() {
 
 fn run(script: &Path) {
     let text = std::fs::read_to_string(script).unwrap();
-    assert!(text.starts_with("# "), "{} does not begin with its property", script.display());
-    // The name of the script stands in front of the difference.
+    assert!(text.starts_with("# "), "{} should start with a comment that states its property", script.display());
+    // Print the path, so that it appears above the diff if the script fails.
     println!("{}", script.display());
     goldenscript::run(&mut Script::default(), script).unwrap();
 }
@@ -75,9 +78,10 @@ fn run(script: &Path) {
 #[derive(Default)]
 struct Script {
     store: Store,
-    /// What was decided and has not arrived: keys whose latches are held, changes, locks in memory.
+    /// The command whose changes are not yet applied: its latched keys, its changes and its
+    /// in-memory locks.
     on_its_way: Option<(Vec<Bytes>, Vec<Modify>, Vec<Bytes>)>,
-    /// The command that runs is not to arrive at once.
+    /// True if the current command has the `later` flag, which defers applying its changes.
     is_late: bool,
 }
 
@@ -190,16 +194,16 @@ impl Script {
             "max-ts" => Ok(draw::ts(self.store.memory.max_ts())),
             "arrive" => {
                 let (_, changes, published) =
-                    self.on_its_way.take().ok_or("nothing is on its way")?;
+                    self.on_its_way.take().ok_or("no pending command to apply")?;
                 self.store.apply(&changes);
                 self.store.memory.release(&published);
                 Ok(format!("ok\n{}", draw::changes(&changes)?))
             }
-            _ => Err("no such command".into()),
+            _ => Err("unknown command".into()),
         }
     }
 
-    /// Runs a command, and shows its answer and what it changes.
+    /// Runs a write command, and formats its response and its changes.
     fn decide<C: Command>(
         &mut self,
         command: &C,
@@ -209,7 +213,7 @@ impl Script {
         if let Some((latched, _, _)) = &self.on_its_way
             && (self.is_late || keys.iter().any(|key| latched.contains(key)))
         {
-            return Err("it would wait for what is on its way".into());
+            return Err("command would block on the pending command".into());
         }
         let outcome = match self.store.decide(command) {
             Ok(outcome) => outcome,
@@ -232,7 +236,7 @@ impl Script {
         let mutations = args.mutations()?;
         let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
         self.store.prewritten(&Prewrite {
-            primary: keys.first().ok_or("of which keys?")?.clone(),
+            primary: keys.first().ok_or("`given` requires at least one key")?.clone(),
             mutations,
             start_ts,
             ..Prewrite::default()
@@ -246,7 +250,7 @@ impl Script {
             None => Isolation::Snapshot,
             Some("rc") => Isolation::ReadCommitted,
             Some("rc-check-ts") => Isolation::ReadCommittedCheckTs,
-            Some(other) => return Err(format!("no isolation: {other}").into()),
+            Some(other) => return Err(format!("unknown isolation level: {other}").into()),
         };
         let (resolved, committed) = (args.txns("resolved")?, args.txns("committed")?);
         let range = args.range();
@@ -259,7 +263,8 @@ impl Script {
         };
         let version = args.ts()?;
         let read = Read { version, isolation, resolved: &resolved, committed: &committed };
-        // First this, then the locks in memory, then the snapshot: whoever commits now does so later, or is met.
+        // Raise `max_ts`, then check in-memory locks, then take the snapshot. In this order, a
+        // concurrent commit either gets a higher timestamp or blocks the read with its lock.
         self.store.memory.raise_max_ts(version);
         let keys = args.keys();
         let in_memory = match name {
@@ -280,7 +285,7 @@ impl Script {
                 .collect();
             return Ok(draw::pairs(&pairs, false));
         }
-        let [key] = &keys[..] else { return Err("one key".into()) };
+        let [key] = &keys[..] else { return Err("`get` requires exactly one key".into()) };
         match read.find(&*snapshot, key) {
             Ok(Some((at, value))) if with_commit_ts => {
                 Ok(format!("{} since {}", draw::value(Some(&value)), draw::ts(at)))
@@ -291,12 +296,13 @@ impl Script {
         }
     }
 
-    /// The locks of a region, found first and then resolved, as the service does it.
+    /// Scans the region for the transactions' locks and then resolves them, as the gRPC service
+    /// does.
     fn resolve_all(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
         let mut txns = std::collections::BTreeMap::new();
         for txn in args.keys() {
             let txn = String::from_utf8(txn.to_vec())?;
-            let (start_ts, commit_ts) = txn.split_once('@').ok_or("START@COMMIT")?;
+            let (start_ts, commit_ts) = txn.split_once('@').ok_or("expected START@COMMIT")?;
             txns.insert(parse_ts(start_ts)?, parse_ts(commit_ts)?);
         }
         let snapshot = self.store.snapshot();
@@ -357,7 +363,7 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
         None => AssertionLevel::Strict,
         Some("fast") => AssertionLevel::Fast,
         Some("off") => AssertionLevel::Off,
-        Some(other) => return Err(format!("no level of assertions: {other}").into()),
+        Some(other) => return Err(format!("unknown assertion level: {other}").into()),
     };
     let command = Prewrite {
         start_ts,
@@ -390,8 +396,8 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
     let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
     let mut for_update_ts_constraints = Vec::new();
     for expected in expected {
-        let (key, at) = expected.split_once('@').ok_or("KEY@TS")?;
-        let index = keys.iter().position(|one| one == key).ok_or("no such key")?;
+        let (key, at) = expected.split_once('@').ok_or("expected KEY@TS")?;
+        let index = keys.iter().position(|one| one == key).ok_or("`expect` names a key that has no mutation")?;
         for_update_ts_constraints.push((index, parse_ts(at)?));
     }
     let primary = primary.or(keys.first().cloned()).unwrap_or_default();

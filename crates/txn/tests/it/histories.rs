@@ -1,10 +1,15 @@
-//! Random histories: clients that run transactions of every kind, give up, ask twice and meet each other's locks, in
-//! any order. At the end everything is resolved, and an oracle is asked whether it fits together:
+//! Randomized tests of transaction histories.
 //!
-//! - a transaction is committed on all its keys at one timestamp, or on none, and as its client was told;
-//! - every read saw what was committed at or before its timestamp, whenever it was done;
-//! - no two transactions that wrote the same key ran at the same time;
-//! - keys that must not exist did not, and what a pessimistic lock showed was still so at the commit.
+//! Clients run transactions of every kind in random order. They abort, resend requests and resolve
+//! each other's locks. At the end, all locks are resolved and an oracle checks these properties:
+//!
+//! - A transaction commits on all its keys at one timestamp or on none, and the outcome matches
+//!   what its client was told.
+//! - Every read returns the latest value committed at or before its timestamp, no matter when the
+//!   read ran.
+//! - No two concurrent transactions commit a write to the same key.
+//! - Keys that were required to be absent were absent, and values returned by pessimistic locks are
+//!   still current at commit.
 
 mod client;
 mod oracle;
@@ -14,20 +19,21 @@ use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use world::{Action, World};
 
-/// The numbers are taken modulo whatever there is to choose from.
+/// Generates a random action. Each field is reduced modulo the number of available choices.
 fn action() -> impl Strategy<Value = Action> {
     (any::<u8>(), any::<u8>(), any::<u8>(), any::<u8>())
         .prop_map(|(what, who, key, flags)| Action { what, who, key, flags })
 }
 
-/// `TXN_HISTORIES` says how many, `TXN_SEED` which.
+/// Reads a number from the environment variable `name`. `TXN_HISTORIES` sets the number of
+/// histories, and `TXN_SEED` sets the seed.
 fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
+    std::env::var(name).map_or(default, |value| value.parse().expect("environment variable should be a number"))
 }
 
 fn config() -> ProptestConfig {
     ProptestConfig {
-        cases: number("TXN_HISTORIES", 2_000).try_into().expect("fewer than 2^32"),
+        cases: number("TXN_HISTORIES", 2_000).try_into().expect("TXN_HISTORIES should be less than 2^32"),
         rng_seed: RngSeed::Fixed(number("TXN_SEED", 0x7478_6e73)),
         failure_persistence: None,
         max_shrink_iters: 20_000,

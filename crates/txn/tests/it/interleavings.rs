@@ -1,16 +1,21 @@
-//! Everything that three transactions on three keys can come to: all orders in which their requests arrive, once, twice
-//! or late; clients that give up or die between any two steps; and others who end what they have left.
+//! An exhaustive model check of three transactions on three keys.
 //!
-//! The search goes from state to state, and through none twice. In each it asks whether what is known fits together: a
-//! transaction is committed on all its keys at one timestamp or on none, as its client and everybody else was told;
-//! nobody has seen anything else than what was committed at his start; no two that ran at the same time have written the
-//! same key; and whoever dies, others can remove his locks.
+//! The search covers every order in which requests can arrive, including duplicate and delayed
+//! requests. Clients can abort or crash between any two steps, and other clients resolve the locks
+//! that they leave behind. Each state is visited once and checked for these invariants:
 //!
-//! The commands are those of the crate. A lock that is on its way through the log is left to `histories`: what may come
-//! between its decision and its arrival are reads, and they meet it in memory as they do afterwards in the snapshot.
+//! - A transaction commits on all its keys at one timestamp or on none, consistently with what its
+//!   client and all resolvers were told.
+//! - Every read returns the value that was committed at the reader's start timestamp.
+//! - No two concurrent transactions commit a write to the same key.
+//! - If a client crashes, other clients can remove its locks.
 //!
-//! `TXN_TROUBLE` says how many things may go wrong on the way, or `all`: then there is nothing that is not tried, in some
-//! minutes. With `--nocapture` the numbers are printed.
+//! The search runs the crate's real commands, and applies their changes immediately. Prewrites that
+//! are still in the Raft log are covered by `histories`. Only reads can run between such a prewrite
+//! and its apply, and they see the same lock in memory that they later see in the snapshot.
+//!
+//! `TXN_TROUBLE` sets the maximum number of faults per execution. The value `all` removes the
+//! limit, and the search then takes a few minutes. Run with `--nocapture` to print statistics.
 
 mod hash;
 mod judge;
@@ -24,17 +29,18 @@ use hash::{Map, Mix};
 use plan::{Plan, SCENARIOS};
 use world::{State, Step, UNBOUNDED, World};
 
-/// How many things may go wrong if nobody says anything else.
+/// The default maximum number of faults per execution.
 const TROUBLE: u8 = 2;
 
-/// How many may if a pessimistic transaction takes part: its lock can be lost and taken again without a trace, and so
-/// without an end.
+/// The fault limit for scenarios with a pessimistic transaction. Its lock can be lost and
+/// reacquired without leaving a record, so an unlimited search would never terminate.
 const TROUBLE_OF_PESSIMISTS: u8 = 5;
 
-/// A search under way.
+/// The state of a depth-first search.
 struct Search {
     world: World,
-    /// By the hash of a state, in how many ways it can go on from there.
+    /// Maps the hash of each visited state to the number of executions that continue from it. NaN
+    /// marks a state on the current path.
     seen: Map<u64, f64>,
     path: Vec<Step>,
 }
@@ -44,16 +50,17 @@ impl Search {
         Search { world: World::new(plans), seen: Map::default(), path: Vec::new() }
     }
 
-    /// In how many ways it can go on from `state`.
+    /// Explores all states reachable from `state`, and returns the number of executions that
+    /// continue from it.
     ///
     /// # Errors
-    /// What does not fit together, and how it came to that.
+    /// Returns the violated invariant and the steps that led to it.
     fn explore(&mut self, state: &State) -> Result<f64, String> {
         let mut hasher = Mix::default();
         state.hash(&mut hasher);
         let hash = hasher.finish();
         if let Some(ways) = self.seen.get(&hash) {
-            assert!(!ways.is_nan(), "{}", self.tell("the search goes in a circle"));
+            assert!(!ways.is_nan(), "{}", self.tell("the state graph has a cycle"));
             return Ok(*ways);
         }
         self.seen.insert(hash, f64::NAN);
@@ -78,7 +85,7 @@ impl Search {
 fn trouble(plans: &[Plan; 3]) -> u8 {
     let trouble = match std::env::var("TXN_TROUBLE").as_deref() {
         Ok("all") => UNBOUNDED,
-        Ok(number) => number.parse().expect("a number, or all"),
+        Ok(number) => number.parse().expect("TXN_TROUBLE should be a number or `all`"),
         Err(_) => TROUBLE,
     };
     let is_endless = plans.iter().any(|plan| plan.is_pessimistic);
@@ -86,7 +93,7 @@ fn trouble(plans: &[Plan; 3]) -> u8 {
 }
 
 fn plans(name: &str) -> [Plan; 3] {
-    SCENARIOS.iter().find(|(known, _)| *known == name).expect("a scenario has that name").1
+    SCENARIOS.iter().find(|(known, _)| *known == name).expect("scenario should exist").1
 }
 
 fn search(name: &str) {
@@ -95,7 +102,7 @@ fn search(name: &str) {
     let ways = search.explore(&State::new(trouble(&plans)));
     let ways = ways.unwrap_or_else(|why| panic!("{name}: {why}"));
     let (states, commands) = (search.seen.len(), search.world.commands());
-    println!("{name}: {states} states, {ways:.1e} interleavings, {commands} different commands");
+    println!("{name}: {states} states, {ways:.1e} interleavings, {commands} distinct commands");
 }
 
 #[test]
@@ -139,7 +146,7 @@ fn pessimistic_transactions() {
     search("pessimistic transactions");
 }
 
-/// The search is worth something: it finds what is known to be wrong, where it can go wrong.
+/// Validates the search itself: it must detect each mutant in a scenario that exercises it.
 #[test]
 fn known_bugs_are_found() {
     for (mutant, name, trouble) in [
@@ -152,11 +159,11 @@ fn known_bugs_are_found() {
         ("txn_rollback_leaves_no_record", "two phases", 1),
         ("txn_writes_over_newer", "two phases", 0),
     ] {
-        assert!(txn::MUTANTS.iter().any(|(known, _)| *known == mutant), "{mutant} is no mutant");
+        assert!(txn::MUTANTS.iter().any(|(known, _)| *known == mutant), "{mutant} is not listed in txn::MUTANTS");
         types::marks::set_mutant(Some(mutant));
         let found = Search::new(plans(name)).explore(&State::new(trouble));
         types::marks::set_mutant(None);
-        let Err(why) = found else { panic!("{mutant} is not found") };
+        let Err(why) = found else { panic!("mutant {mutant} was not detected") };
         println!("{mutant}: {}", why.lines().next().unwrap_or_default());
     }
 }

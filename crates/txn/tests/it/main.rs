@@ -1,6 +1,6 @@
-//! All tests of the transactions from outside, in one program: the course's, the golden scripts, and searches for
-//! histories that do not fit together.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Integration tests for the `txn` crate, built as one binary. They include the TinyKV course
+//! tests, golden scripts, and searches for inconsistent histories.
+#![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 mod gc;
 mod golden;

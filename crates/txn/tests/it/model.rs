@@ -1,8 +1,10 @@
-//! Reads, scans and garbage collection against a map from keys to their versions.
+//! Property tests that compare reads, scans and GC with an in-memory model that maps keys to their
+//! versions.
 //!
-//! Transactions come one after the other; some are committed, some rolled back, and some leave their locks. Then
-//! everything is read in every way, and a map says what must come out. Keys are short strings of few bytes, so that many
-//! are prefixes of others and some end where a group of the memcomparable encoding does.
+//! Transactions run sequentially. Each one commits, rolls back or leaves its locks behind. The
+//! tests then run random reads and compare the results with the model. Keys are short strings over
+//! a three-byte alphabet, so that many are prefixes of each other and some end on a memcomparable
+//! group boundary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,7 @@ use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::support::{Store, mutation, prewrite, ts};
 
-/// What becomes of a transaction.
+/// The outcome of a generated transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Committed,
@@ -25,10 +27,11 @@ enum End {
     StillLocked,
 }
 
-/// Places of keys, and what is done to them.
+/// A generated transaction and its outcome. Each mutation has a key index, an operation and a flag
+/// that selects a long value.
 type Txn = (Vec<(usize, MutationOp, bool)>, End);
 
-/// Which part of everything is read, and how. Bounds are places of keys; one behind the last is no bound.
+/// A generated read. `start` and `end` are key indexes, and an out-of-range index means unbounded.
 #[derive(Clone, Copy, Debug)]
 struct Query {
     version: u8,
@@ -69,27 +72,28 @@ fn query() -> impl Strategy<Value = Query> {
     )
 }
 
-/// What was written, as anybody would note it.
+/// The reference model of the store's contents.
 #[derive(Debug, Default)]
 struct Model {
     now: u64,
-    /// By key and commit timestamp: the value, or that it was removed.
+    /// The versions of each key by commit timestamp. `None` is a delete.
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
-    /// Who has a key, whether he changes it, and whether it is his primary.
+    /// The lock on each key: its start timestamp, whether it changes the value, and whether it is
+    /// the primary.
     locks: BTreeMap<Bytes, (u64, bool, bool)>,
 }
 
-/// What is found of a key: its value, or that it is locked.
+/// The result of reading a key: its value, or `Err` if it is locked.
 type Found = Result<Bytes, ()>;
 
 impl Model {
-    /// Runs the transactions in `store` too.
+    /// Runs the transactions against `store` and returns the resulting model.
     fn run(store: &mut Store, keys: &[Bytes], txns: Vec<Txn>) -> Model {
         let mut model = Model { now: 1, ..Model::default() };
         for (changes, end) in txns {
             let start_ts = model.now;
             model.now += 2;
-            // Of several changes of a key the last counts; somebody else's keys are left alone.
+            // The last mutation of a key wins. Keys locked by another transaction are skipped.
             let mut mutations = BTreeMap::new();
             for (place, op, is_long) in changes {
                 let key = keys[place % keys.len()].clone();
@@ -142,7 +146,7 @@ impl Model {
         }
     }
 
-    /// What a read finds; nothing if the key does not exist.
+    /// Returns the expected result of a read, or `None` if the key does not exist.
     fn get(&self, key: &Bytes, version: u64) -> Option<Found> {
         if let Some((start, true, is_primary)) = self.locks.get(key)
             && *start <= version
@@ -182,7 +186,7 @@ impl Model {
     }
 }
 
-/// An item of a scan as the model has it.
+/// Converts a scan result to the model's representation.
 fn found(item: Result<KvPair, KeyError>) -> (Bytes, Found) {
     match item {
         Ok(pair) => (pair.key, Ok(pair.value)),
@@ -192,7 +196,7 @@ fn found(item: Result<KvPair, KeyError>) -> (Bytes, Found) {
 }
 
 fn version(query: &Query, now: u64) -> u64 {
-    // The last one is "the newest".
+    // `u8::MAX` selects a read of the latest version.
     if query.version == u8::MAX { u64::MAX } else { u64::from(query.version) % (now + 1) }
 }
 
@@ -209,7 +213,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn reads_and_scans_find_what_was_committed(
+    fn reads_and_scans_match_model(
         keys in keys(),
         txns in vec(txn(), 0..40),
         queries in vec(query(), 1..20),
@@ -226,7 +230,7 @@ proptest! {
             let wanted = keys.iter().filter_map(|key| Some((key.clone(), model.get(key, version)?)));
             prop_assert_eq!(got, wanted.collect::<Vec<_>>());
 
-            let bound = |place: usize| keys.get(place).cloned().unwrap_or_default();
+            let bound = |index: usize| keys.get(index).cloned().unwrap_or_default();
             let range = KeyRange::new(bound(query.start), bound(query.end));
             let options = ScanOptions {
                 limit: query.limit,
@@ -241,7 +245,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_what_no_read_from_the_safe_point_on_misses(
+    fn gc_removes_all_garbage_and_preserves_reads(
         keys in keys(),
         txns in vec(txn(), 0..40),
         safe_point in any::<u8>(),
@@ -250,11 +254,11 @@ proptest! {
         let mut store = Store::new();
         let mut model = Model::run(&mut store, &keys, txns);
         let safe_point = u64::from(safe_point) % (model.now + 1);
-        // Who moves a safe point has ended what began before.
+        // All locks at or below the safe point must be resolved before GC runs.
         for (key, (start, ..)) in model.locks.extract_if(.., |_, (start, ..)| *start <= safe_point) {
             store.run(&BatchRollback { keys: vec![key], start_ts: ts(start) }).unwrap();
         }
-        let judge = |store: &Store| {
+        let check_reads = |store: &Store| {
             for version in (safe_point..=model.now).chain([u64::MAX]) {
                 for key in &keys {
                     let got = match store.get(key, version) {
@@ -273,14 +277,14 @@ proptest! {
             while !found.is_empty() {
                 let gc = Gc { keys: found, safe_point: ts(safe_point), limit: limits.1 };
                 found = store.run(&gc).unwrap();
-                judge(&store);
+                check_reads(&store);
             }
             match next {
                 Some(next) => range.start = next,
                 None => break,
             }
         }
-        // Nothing is left that somebody could do without.
+        // No garbage may remain.
         for key in &keys {
             let records = records_of(store.snapshot().as_ref(), key).unwrap();
             let old = records.writes.iter().filter(|(at, _)| *at <= ts(safe_point));
@@ -290,13 +294,13 @@ proptest! {
                 let is_lock = |lock: &txn::Lock| lock.start_ts == start_ts && lock.kind == LockKind::Put;
                 let is_used = records.writes.iter().any(|(_, write)| write.start_ts == start_ts)
                     || records.lock.as_ref().is_some_and(is_lock);
-                prop_assert!(is_used, "a value of {:?} belongs to nobody", key);
+                prop_assert!(is_used, "key {:?} has an orphaned value", key);
             }
         }
     }
 
     #[test]
-    fn a_range_is_deleted_and_nothing_else(
+    fn delete_keys_removes_only_the_range(
         keys in keys(),
         txns in vec(txn(), 0..20),
         bounds in (0..9_usize, 0..9_usize),
@@ -304,7 +308,7 @@ proptest! {
     ) {
         let mut store = Store::new();
         let model = Model::run(&mut store, &keys, txns);
-        let bound = |place: usize| keys.get(place).cloned().unwrap_or_default();
+        let bound = |index: usize| keys.get(index).cloned().unwrap_or_default();
         let range = KeyRange::new(bound(bounds.0), bound(bounds.1));
         loop {
             let mut found = find_keys(store.snapshot().as_ref(), &range, limits.0).unwrap();

@@ -1,4 +1,4 @@
-//! What is shown of a key to people, and how everything of it goes.
+//! Tests for listing raw MVCC records and for deleting keys entirely.
 
 use txn::{
     Lock, LockKind, Write, WriteKind,
@@ -9,7 +9,8 @@ use types::{Bytes, KeyRange};
 
 use crate::support::{Store, bytes, list, put_record, ts};
 
-/// `a`: two versions, one with a value of its own. `b`: a prewrite. `c`: a rollback.
+/// Returns a store where `a` has two versions (one in the `default` column family), `b` is
+/// prewritten and `c` has a rollback record.
 fn some() -> Store {
     let store = Store::new();
     store.put_committed("a", 4, 5, "long");
@@ -34,7 +35,7 @@ fn everything_of_a_key_is_shown() {
     assert_eq!(records_of(snapshot.as_ref(), &bytes("aa")).unwrap(), Default::default());
 }
 
-/// Looks for a transaction a few records at a time.
+/// Searches for a transaction's key, scanning at most `scan_limit` records per page.
 fn found(store: &Store, start_ts: u64, looked_at_max: usize) -> Option<Bytes> {
     let snapshot = store.snapshot();
     let mut range = KeyRange::all();
@@ -43,13 +44,13 @@ fn found(store: &Store, start_ts: u64, looked_at_max: usize) -> Option<Bytes> {
         match (key, next) {
             (Some(key), _) => return Some(key),
             (None, Some(next)) => {
-                assert!(range.start < next || looked_at_max == 1, "it goes on");
+                assert!(range.start < next || looked_at_max == 1, "the resume key should advance");
                 range.start = next;
             }
             (None, None) => return None,
         }
     }
-    panic!("it never ends");
+    panic!("the search did not finish within 20 pages");
 }
 
 #[test]
@@ -59,7 +60,7 @@ fn a_transaction_is_found_by_its_lock_or_record_however_few_are_looked_at() {
         for (start_ts, key) in [(4, "a"), (9, "a"), (20, "b"), (30, "c")] {
             assert_eq!(found(&store, start_ts, looked_at_max), Some(bytes(key)), "{start_ts}");
         }
-        assert_eq!(found(&store, 10, looked_at_max), None, "a commit timestamp is none");
+        assert_eq!(found(&store, 10, looked_at_max), None, "a commit timestamp should not match");
     }
 }
 
@@ -91,6 +92,6 @@ fn nothing_is_left_of_deleted_keys_and_no_old_version_shows_meanwhile() {
             let now = store.got("a", 100);
             assert!(now == before || now.is_none(), "limit {limit}: {now:?}");
         }
-        assert_eq!(store.all().len(), 1, "the rollback of c");
+        assert_eq!(store.all().len(), 1, "only the rollback record of c should remain");
     }
 }

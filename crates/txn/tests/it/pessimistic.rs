@@ -1,4 +1,5 @@
-//! Pessimistic transactions: taking, keeping and letting go of keys, and the prewrite that turns locks into others.
+//! Tests for pessimistic transactions: acquiring, extending, releasing and prewriting pessimistic
+//! locks.
 
 use txn::{
     Assertion, ConflictReason, KeyError, LastChange, Lock, LockKind, Write, WriteKind,
@@ -50,7 +51,7 @@ fn a_key_is_locked_prewritten_and_committed() {
     let taken = store.lock("k").unwrap();
     assert_eq!((taken.kind, taken.for_update_ts), (LockKind::Pessimistic, ts(12)));
     assert_eq!(taken.last_change, LastChange::At(ts(5)));
-    assert_eq!(store.got("k", 20), Some(bytes("old")), "readers do not mind it");
+    assert_eq!(store.got("k", 20), Some(bytes("old")), "a pessimistic lock should not block reads");
     store.prewritten(&prewrite_locked(10, 12, "k"));
     assert_eq!(store.lock("k").unwrap().kind, LockKind::Put);
     let (keys, start_ts, commit_ts) = (list(["k"]), ts(10), ts(20));
@@ -64,7 +65,7 @@ fn a_key_that_somebody_has_or_wrote_is_refused() {
     store.run(&lock(10, 12, &["k"])).unwrap();
     let error = key_error(store.run(&lock(11, 13, &["a", "k"])));
     assert!(matches!(error, KeyError::Locked(info) if info.key == "k"));
-    assert_eq!(store.lock("a"), None, "all keys or none");
+    assert_eq!(store.lock("a"), None, "a failed request should lock no keys");
     store.put_write("b", 30, &put_record(25, "v"));
     let error = key_error(store.run(&lock(10, 12, &["b"])));
     assert_eq!(conflict_of(error), (ConflictReason::PessimisticRetry, ts(30)));
@@ -90,7 +91,7 @@ fn values_and_existence_are_answered_key_by_key() {
     let there = LockedKey { value: Some(bytes("")), exists: true, ..LockedKey::default() };
     for _ in 0..2 {
         let answer = store.run(&asked).unwrap();
-        assert_eq!(answer.results, [there.clone(), LockedKey::default()], "an empty value is one");
+        assert_eq!(answer.results, [there.clone(), LockedKey::default()], "an empty value should count as existing");
     }
     let asked = PessimisticLock { check_existence: true, ..lock(10, 12, &["a", "b"]) };
     let exist: Vec<_> = store.run(&asked).unwrap().results.iter().map(|key| key.exists).collect();
@@ -139,7 +140,7 @@ fn a_rollback_of_pessimistic_locks_leaves_no_trace() {
     store.run(&lock(11, 20, &["c"])).unwrap();
     let keys = list(["a", "b", "c", "d"]);
     let mut request = PessimisticRollback { keys, start_ts: ts(10), for_update_ts: ts(19) };
-    assert_eq!(store.decide(&request).unwrap().changes, [], "taken later than that");
+    assert_eq!(store.decide(&request).unwrap().changes, [], "locks with a higher for_update_ts should be kept");
     request.for_update_ts = ts(20);
     store.run(&request).unwrap();
     assert_eq!(store.lock("a"), None);
@@ -275,7 +276,7 @@ fn a_leftover_pessimistic_lock_goes_without_a_record() {
     assert_eq!(resolved.unwrap(), 1);
     assert_eq!((store.lock("a"), store.lock("b")), (None, None));
     assert_eq!(store.all().len(), 1);
-    // Asked whether it is committed: a key that is only locked is not.
+    // CheckSecondaryLocks rolls back a key that is locked but not prewritten.
     let check = CheckSecondaryLocks { keys: list(["c"]), start_ts };
     assert_eq!(store.run(&check).unwrap(), Default::default());
     assert_eq!(
@@ -307,7 +308,7 @@ fn assertions_are_checked_as_far_as_was_asked() {
     exist.mutations[0].key = bytes("none");
     let error = store.refused(&exist);
     assert!(matches!(error, KeyError::AssertionFailed { existing_commit_ts: TimeStamp(0), .. }));
-    // A rollback is the better reason.
+    // A rollback record takes precedence over a failed assertion.
     store.put_write("k", 10, &Write::rollback(ts(10), false));
     let reason = conflict_of(store.refused(&request(AssertionLevel::Strict, true))).0;
     assert_eq!(reason, ConflictReason::SelfRolledBack);

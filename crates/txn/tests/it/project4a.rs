@@ -1,5 +1,6 @@
-//! The course's project 4A, test by test, in terms of this crate: what its `MvccTxn` does, `Changes` and `Reader` do.
-//! Records are compared through their decoders: the formats are ours.
+//! Ports of the TinyKV course's project 4A tests. `Changes` and `Reader` take the place of the
+//! course's `MvccTxn`. Records are compared after decoding, because this crate uses its own
+//! formats.
 
 use txn::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use types::{Bytes, Cf, Modify, TimeStamp};
@@ -12,7 +13,7 @@ fn key() -> Key {
     Key::new(bytes(KEY))
 }
 
-/// The one change.
+/// Returns the single modification in `changes`.
 fn only(changes: Changes) -> Modify {
     let mut modifies = changes.into_modifies();
     assert_eq!(modifies.len(), 1);
@@ -22,7 +23,7 @@ fn only(changes: Changes) -> Modify {
 fn put_of(change: Modify) -> (Cf, Bytes, Bytes) {
     match change {
         Modify::Put { cf, key, value } => (cf, key, value),
-        other => panic!("{other:?} is no put"),
+        other => panic!("expected a put, got {other:?}"),
     }
 }
 
@@ -30,7 +31,7 @@ fn get(store: &Store, key: impl AsRef<[u8]>, at: u64) -> Option<Bytes> {
     Reader::new(store.snapshot().as_ref()).get(&Key::new(bytes(key)), ts(at)).unwrap()
 }
 
-/// Two versions, committed at 42 and 52.
+/// Returns a store with two versions of the key, committed at 42 and 52.
 fn two_versions() -> Store {
     let store = Store::new();
     store.put_committed(KEY, 40, 42, [1, 1, 2, 3, 5, 8, 13]);
@@ -38,7 +39,7 @@ fn two_versions() -> Store {
     store
 }
 
-/// One version, committed at 42, and its deletion, committed at 52.
+/// Returns a store where the key was written at 42 and deleted at 52.
 fn deleted() -> Store {
     let store = Store::new();
     store.put_committed(KEY, 40, 42, [1, 1, 2, 3, 5, 8, 13]);
@@ -193,7 +194,7 @@ fn test_most_recent_write_4a() {
     assert_eq!(newest(&Store::new(), &KEY), None);
     let put = Write::new(WriteKind::Put, ts(50));
     assert_eq!(newest(&two_versions(), &KEY), Some((ts(52), put)));
-    assert_eq!(newest(&two_versions(), &[16]), None, "a prefix is another key");
+    assert_eq!(newest(&two_versions(), &[16]), None, "a prefix of the key should not match");
     let delete = Write::new(WriteKind::Delete, ts(50));
     assert_eq!(newest(&deleted(), &KEY), Some((ts(52), delete)));
 }

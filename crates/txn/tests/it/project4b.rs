@@ -1,9 +1,11 @@
-//! The course's project 4B, test by test, in terms of this crate: KvGet, KvPrewrite, KvCommit. Every change must be of
-//! a key whose latch the command holds (`Store::decide` checks it), as the course's tests do.
+//! Ports of the TinyKV course's project 4B tests for KvGet, KvPrewrite and KvCommit. As in the
+//! course, a command may only modify keys that it has latched, which `Store::evaluate` checks.
 //!
-//! Values of up to 255 bytes lie in the lock and in the commit record instead of beside them, and locks under the
-//! memcomparable key. A commit of a key that was never prewritten succeeds, as the course has it: that is a flag of the
-//! command, for to TiKV's clients it is an error.
+//! This crate differs from the course in two ways. Values of up to 255 bytes are stored inline in
+//! the lock and the write record, and locks are stored under the memcomparable key.
+//!
+//! The course also expects a commit of a key that was never prewritten to succeed. The
+//! `missing_is_success` flag enables that, because TiKV clients expect an error.
 
 use engine::Family;
 use txn::{
@@ -98,7 +100,7 @@ fn test_get_locked_4b() {
     store.put_committed([99], 50, 54, [42]);
     store.put_lock([99], &Lock::new(LockKind::Put, &[99][..], ts(200), 0));
     assert_eq!(store.got([99], 55), Some(bytes([42])));
-    let KeyError::Locked(lock) = key_error(store.get([99], 300)) else { panic!("not locked") };
+    let KeyError::Locked(lock) = key_error(store.get([99], 300)) else { panic!("expected a Locked error") };
     assert_eq!((&lock.key, &lock.primary), (&bytes([99]), &bytes([99])));
     assert_eq!(lock.start_ts, ts(200));
 }
@@ -248,14 +250,14 @@ fn test_commit_overwrite_4b() {
 #[test]
 fn test_commit_multiple_keys_4b() {
     let mut store = Store::new();
-    // This transaction.
+    // The transaction to commit.
     store.put_prewritten([3], 100, [42]);
     store.put_prewritten([7], 100, [43]);
     store.put_prewritten([8], 100, [44]);
-    // Others, under way.
+    // Other in-flight transactions.
     store.put_prewritten([4], 110, [15]);
     store.put_prewritten([9], 90, [16]);
-    // And what is there.
+    // Previously committed data.
     store.put_committed([1], 70, 74, [54]);
     store.put_committed([3], 60, 65, [55]);
     let others: Vec<_> = store.all();
@@ -266,7 +268,7 @@ fn test_commit_multiple_keys_4b() {
     }
     let after = store.all();
     let gone: Vec<_> = others.iter().filter(|pair| !after.contains(pair)).collect();
-    assert_eq!(gone.len(), 3, "three locks and nothing else: {gone:?}");
+    assert_eq!(gone.len(), 3, "only the three locks should be removed: {gone:?}");
     assert_eq!(after.len(), others.len());
 }
 
@@ -297,7 +299,7 @@ fn test_commit_conflict_race_4b() {
     store.put_prewritten([3], 90, [110]);
     let before = store.all();
     let error = key_error(commit(&mut store, 100, 110, &[&[3]]));
-    // Retryable on the wire.
+    // Clients receive this as a `retryable` error.
     assert_eq!(error, KeyError::TxnLockNotFound { start_ts: ts(100), key: bytes([3]) });
     assert_eq!(store.all(), before);
 }
@@ -321,10 +323,11 @@ fn test_commit_missing_prewrite_4b() {
     let (keys, start_ts, commit_ts) = (list([[3]]), ts(100), ts(110));
     let strict = Commit { keys, start_ts, commit_ts, missing_is_success: false };
     let missing = KeyError::TxnLockNotFound { start_ts, key: bytes([3]) };
-    assert_eq!(key_error(store.run(&strict)), missing, "TiKV's clients are told");
+    assert_eq!(key_error(store.run(&strict)), missing, "TiKV clients should get an error");
 }
 
-/// A short value lies in the record.
+/// A short value is stored inline in the write record, and a long one in the `default` column
+/// family.
 #[test]
 fn what_is_prewritten_and_committed_is_read() {
     let mut store = Store::new();

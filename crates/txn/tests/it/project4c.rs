@@ -1,5 +1,6 @@
-//! The course's project 4C, test by test, in terms of this crate: KvBatchRollback, KvCheckTxnStatus, KvResolveLock,
-//! KvScan. Every change must be of a key whose latch the command holds (`Store::decide` checks it).
+//! Ports of the TinyKV course's project 4C tests for KvBatchRollback, KvCheckTxnStatus,
+//! KvResolveLock and KvScan. A command may only modify keys that it has latched, which
+//! `Store::evaluate` checks.
 
 use engine::Family;
 use txn::{
@@ -28,7 +29,8 @@ fn check(store: &mut Store, lock_ts: TimeStamp, current_ts: TimeStamp) -> TxnSta
     store.run(&status).unwrap()
 }
 
-/// As the executor does it: find the locks, then end them under their latches.
+/// Resolves a transaction as the executor does: scans for its locks, then runs `ResolveLocks` on
+/// their keys.
 fn resolve(store: &mut Store, start_ts: u64, commit_ts: u64) {
     let (start_ts, commit_ts) = (ts(start_ts), ts(commit_ts));
     let snapshot = store.snapshot();
@@ -87,7 +89,7 @@ fn test_rollback_committed_4c() {
     store.put_committed([3], 100, 110, [42]);
     let before = store.all();
     let error = key_error(rollback(&mut store, 100, &[3]));
-    // Abort on the wire.
+    // Clients receive this as an `abort` error.
     let (start_ts, commit_ts) = (ts(100), ts(110));
     assert_eq!(error, KeyError::Committed { start_ts, commit_ts, key: bytes([3]) });
     assert_eq!(store.all(), before);
@@ -187,7 +189,7 @@ fn test_empty_resolve_4c() {
     assert_eq!(store.all(), []);
 }
 
-/// Two keys that transaction 100 has, and one that transaction 110 has.
+/// Returns a store where transaction 100 has locked two keys and transaction 110 has locked one.
 fn three_locks() -> Store {
     let store = Store::new();
     store.put_prewritten([3], 100, [42]);
@@ -222,7 +224,8 @@ fn test_resolve_rollback_4c() {
     assert_eq!((store.len(Family::Default), store.len(Family::Lock)), (1, 1));
 }
 
-/// What transaction 100 left behind when it ended, and a lock of transaction 110.
+/// Returns a store where transaction 100 has finished with the record `write`, and transaction 110
+/// still holds a lock.
 fn ended(write: &Write, at: u64) -> Store {
     let store = Store::new();
     for key in [3, 7] {
@@ -251,7 +254,7 @@ fn test_resolve_rollback_written_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// Eleven keys that are there at 100, and others that are not or not yet.
+/// Returns a store with eleven keys that are visible at timestamp 100, plus some later writes.
 fn scanned() -> Store {
     let store = Store::new();
     let there: [(&[u8], u8); 11] = [
@@ -270,12 +273,12 @@ fn scanned() -> Store {
     for (key, value) in there {
         store.put_committed(key, 80, 99, [value]);
     }
-    // Committed after 100, though begun before; and begun after 100.
+    // Writes that commit after 100. The first two started before 100.
     store.put_committed([4, 45], 99, 101, [61]);
     store.put_committed([3, 45], 99, 101, [62]);
     store.put_committed([2], 101, 102, [63]);
     store.put_committed([200], 101, 102, [64]);
-    // Removed, and there again.
+    // A key that is deleted and then written again.
     store.put_write([150], 102, &Write::new(WriteKind::Delete, ts(101)));
     store.put_committed([150], 110, 112, [65]);
     store

@@ -1,4 +1,4 @@
-//! Reads: which locks they mind, and how they go over a range.
+//! Tests for lock checking in reads, and for range scans.
 
 use txn::{
     ConflictReason, Error, Isolation, KeyError, KvPair, LastChange, Lock, LockKind, Read,
@@ -8,7 +8,7 @@ use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::support::{Store, bytes, key_error, list, put_record, ts};
 
-/// A put's lock of transaction 10 with a short value, and the version 5 below it.
+/// Returns a store where `k` was committed at 5 and is locked by a put of transaction 10.
 fn locked() -> Store {
     let store = Store::new();
     store.put_write("k", 5, &put_record(4, "old"));
@@ -141,7 +141,8 @@ fn a_row_of_records_that_change_nothing_is_passed_and_jumped_over() {
     }
 }
 
-/// Keys a to h; b is removed, d has a lock only, f is locked above its version, and h has many versions.
+/// Returns a store with keys `a` to `h`. `b` is deleted, `d` has only a lock, `f` has a lock and an
+/// older version, and `h` has many versions.
 fn mixed() -> Store {
     let store = Store::new();
     for key in ["a", "b", "c", "e", "f", "g"] {
@@ -167,7 +168,7 @@ fn scans_go_both_ways_over_locks_and_records() {
     assert_eq!(names(store.scan("b", "g", 20, &backward)), "f! e d! c");
     assert_eq!(names(store.scan("", "", 6, &forward)), "a b c e f g h");
     assert_eq!(names(store.scan("", "", 6, &backward)), "h g f e c b a");
-    assert_eq!(names(store.scan("g", "b", 20, &forward)), "", "a range that is none");
+    assert_eq!(names(store.scan("g", "b", 20, &forward)), "", "an inverted range should be empty");
     for options in [forward, backward] {
         let items = store.scan("h", "", 41, &options);
         assert_eq!(items[0].as_ref().unwrap().value, bytes("20"));

@@ -1,4 +1,4 @@
-//! Up to where commits are over: what locks say about it, and what becomes of reads of the past.
+//! Tests how locks hold back the resolved timestamp, and how stale reads treat locks.
 
 use txn::{
     Key, Lock, LockKind, Read,
@@ -17,7 +17,8 @@ fn stored(start: &str, end: &str) -> KeyRange {
     KeyRange { start: bound(start), end: bound(end) }
 }
 
-/// What holds regions back that are cut at `m`; the second one is of interest if `both`.
+/// Runs `held_back` on two regions that are split at `m`. The second region is scanned only if
+/// `both` is set.
 fn held(store: &Store, at: u64, both: bool) -> Vec<(KeyRange, TimeStamp)> {
     let regions = [(stored("", "m"), true), (stored("m", ""), both)];
     let region = |key: &[u8]| regions.iter().find(|(range, _)| range.contains(key)).cloned();
@@ -33,7 +34,7 @@ fn nobody_commits_at_or_before_the_start_of_the_oldest_lock() {
     let first = (stored("", "m"), ts(40));
     assert_eq!(held(&store, 100, true), [first.clone(), (stored("m", ""), ts(40))]);
     assert_eq!(held(&store, 100, false), [first]);
-    // Who began later commits later anyway.
+    // Transactions that started after timestamp 30 cannot commit at or below it.
     assert_eq!(held(&store, 30, true), []);
     let keys = vec![bytes("b"), bytes("z")];
     store.run(&Commit { keys, start_ts: ts(40), commit_ts: ts(60), ..Commit::default() }).unwrap();
@@ -47,7 +48,7 @@ fn a_lock_that_promises_to_commit_later_holds_nobody_back_before_that() {
     let request = Prewrite { use_async_commit: true, ..prewrite(50, vec![put("a", "1")]) };
     let answer = store.run(&request).unwrap();
     assert_eq!(answer.min_commit_ts, ts(71));
-    // In memory as long as it is under way, then in the store.
+    // The lock is found in memory until it is released, and in the snapshot after that.
     let open = |ts| store.memory.open_at(&KeyRange::all(), ts);
     assert_eq!(open(ts(70)), []);
     assert_eq!(open(ts(71)), [(Key::new("a").encoded().clone(), ts(70))]);
@@ -75,7 +76,7 @@ fn locks_that_change_nothing_hold_nobody_back() {
     assert_eq!(held(&store, ms(9).0, true), []);
 }
 
-/// Its commit will come above the version that is read.
+/// The lock can be ignored, because its transaction will commit above the read timestamp.
 #[test]
 fn a_read_of_the_past_passes_locks() {
     let mut store = Store::new();

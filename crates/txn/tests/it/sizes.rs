@@ -1,4 +1,5 @@
-//! What a command may cost is known from its request, and what it answers is bounded.
+//! Tests that a command's write size can be estimated from its request, and that response sizes are
+//! bounded.
 
 use txn::{
     KeyError, Lock, LockKind,
@@ -11,12 +12,13 @@ use types::{Bytes, Modify, limits};
 
 use crate::support::{Store, bytes, key_error, list, prewrite, put, ts};
 
-/// The bytes that a command says, which are most of what it writes. Has its changes applied.
+/// Runs and applies `command`, and checks that its size estimate is between half and all of the
+/// bytes written. Returns the estimate.
 fn check_size<C: Command>(store: &mut Store, command: &C) -> usize {
     let changes = store.decide(command).unwrap().changes;
     let written: usize = changes.iter().map(Modify::size).sum();
     let said = command.bytes();
-    assert!(written / 2 <= said && said <= written, "{said} bytes said, {written} written");
+    assert!(written / 2 <= said && said <= written, "estimated {said} bytes, but wrote {written}");
     store.apply(&changes);
     said
 }
@@ -30,7 +32,7 @@ fn the_bytes_that_a_command_writes_are_known_from_its_request() {
     let mutations = || names.iter().map(|name| put(name, "a value")).collect();
     let locks = Prewrite { primary: primary.clone(), ..prewrite(10, mutations()) };
     let said = check_size(&mut store, &locks);
-    assert!(100 * primary.len() < said, "each lock has the primary");
+    assert!(100 * primary.len() < said, "the estimate should include one primary key per lock");
     let (start_ts, commit_ts) = (ts(10), ts(20));
     let commit = Commit { keys: keys.clone(), start_ts, commit_ts, missing_is_success: false };
     check_size(&mut store, &commit);
@@ -62,7 +64,8 @@ fn an_answer_names_as_many_locks_as_can_be_resolved_at_once() {
     assert!(answer.errors.iter().all(is_locked));
     assert!((100..200).contains(&answer.errors.len()), "{} locks", answer.errors.len());
 
-    // Here a part would be taken for the whole.
+    // CheckSecondaryLocks must fail instead of truncating, because the client would treat a partial
+    // list as complete.
     let ask = |keys| CheckSecondaryLocks { keys, start_ts: ts(10) };
     let some = store.run(&ask(list(&names[..1000]))).unwrap();
     assert_eq!((some.locks.len(), &some.locks[999].key), (1000, &bytes("0999")));

@@ -1,4 +1,4 @@
-//! What a read costs, counted in calls of the engine: a point get, or a step or seek of a cursor.
+//! Tests the cost of reads, measured in engine operations (point gets, iterator steps and seeks).
 
 use std::sync::{
     Arc,
@@ -11,7 +11,7 @@ use types::{Bytes, KeyRange};
 
 use crate::support::{Store, bytes, list, put_record, ts};
 
-/// A snapshot that counts.
+/// A snapshot wrapper that counts engine operations.
 #[derive(Debug)]
 struct Counted {
     inner: Arc<dyn Snapshot>,
@@ -67,21 +67,21 @@ impl Iter for CountedIter {
     }
 }
 
-/// How many steps `read` takes.
+/// Returns the number of engine operations that `read` performs.
 fn steps(store: &Store, read: impl FnOnce(&dyn Snapshot)) -> usize {
     let steps = Arc::default();
     read(&Counted { inner: store.snapshot(), steps: Arc::clone(&steps) });
     steps.load(Relaxed)
 }
 
-/// Steps of a get of `key` as of `version`, which finds something.
+/// Returns the number of engine operations for a get of `key` at `version`. The key must exist.
 fn get(store: &Store, key: &str, version: u64) -> usize {
     steps(store, |snapshot| {
         assert!(Read::at(ts(version)).get(snapshot, &bytes(key)).unwrap().is_some());
     })
 }
 
-/// Steps of a scan of one key.
+/// Returns the number of engine operations for a scan of the single key `key`.
 fn scan(store: &Store, key: &str, reverse: bool) -> usize {
     steps(store, |snapshot| {
         let range = KeyRange::new(bytes(key), [key.as_bytes(), b"\0"].concat());
@@ -91,7 +91,8 @@ fn scan(store: &Store, key: &str, reverse: bool) -> usize {
     })
 }
 
-/// `one` has one version; `many` a thousand, every second of which only locked the key.
+/// Returns a store where `one` has a single version and `many` has 1,000 puts, each followed by a
+/// lock record.
 fn store() -> Store {
     let store = Store::new();
     store.put_write("one", 10, &put_record(9, "value"));
@@ -113,18 +114,18 @@ fn a_key_with_a_thousand_versions_is_read_with_few_more_steps_than_one_with_a_si
     let one = get(&store, "one", u64::MAX);
     for version in [10, 15, 25, 10_000, 10_005, 20_009, u64::MAX] {
         let many = get(&store, "many", version);
-        assert!(many <= 5 * one, "{many} steps at {version}, {one} of a single version");
+        assert!(many <= 5 * one, "get at {version} took {many} steps, but {one} for a key with one version");
     }
     let gc = Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 };
     let mut commands = 1;
     while !store.run(&gc).unwrap().is_empty() {
         commands += 1;
     }
-    assert!(commands >= 1999 / 100, "{commands} commands of a bounded size");
+    assert!(commands >= 1999 / 100, "GC should need many bounded commands, but used only {commands}");
     assert_eq!(store.len(Family::Write), 3);
     for version in [20_015, u64::MAX] {
         let many = get(&store, "many", version);
-        assert!(many <= 2 * one, "{many} steps at {version}, {one} of a single version");
+        assert!(many <= 2 * one, "get at {version} took {many} steps, but {one} for a key with one version");
     }
 }
 
@@ -134,8 +135,9 @@ fn a_scan_passes_a_thousand_versions_by_seeking() {
     for reverse in [false, true] {
         let one = scan(&store, "one", reverse);
         let many = scan(&store, "many", reverse);
-        // Some steps to see that there are many, and a seek: to the version, and behind the key.
-        assert!(many <= one + 20, "{many} steps, {one} of a single version");
+        // The scan takes a few steps before it falls back to a seek, once to reach the version and
+        // once to leave the key.
+        assert!(many <= one + 20, "scan took {many} steps, but {one} for a key with one version");
     }
     while !store
         .run(&Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 })

@@ -1,4 +1,5 @@
-//! Where transactions are lost that almost work: one test for each trap that lies in this crate.
+//! Tests for subtle pitfalls ("traps") that make an almost correct Percolator implementation lose
+//! transactions. Each trap that applies to this crate has at least one test.
 
 use txn::{
     ConflictReason, KeyError, LastChange, Lock, LockKind, Read, ScanOptions, Write, WriteKind,
@@ -43,7 +44,7 @@ fn is_self_rolled_back(error: &KeyError) -> bool {
     matches!(error, KeyError::WriteConflict { reason: found, .. } if *found == reason)
 }
 
-/// Trap 1: the record of a rollback that decided a transaction must last.
+/// Trap 1: a rollback record that decides a transaction must survive later rollbacks.
 #[test]
 fn a_late_prewrite_fails_after_any_number_of_other_rollbacks() {
     let mut store = Store::new();
@@ -54,13 +55,14 @@ fn a_late_prewrite_fails_after_any_number_of_other_rollbacks() {
     }
     assert_eq!(store.write("k", 10), Some(Write::rollback(ts(10), true)));
     store.refused(&prewrite(10, vec![put("k", "v")]));
-    // A pessimistic transaction passes the rollbacks of others, and must find its own.
+    // A pessimistic prewrite skips the rollback records of other transactions, but must still find
+    // its own.
     let mut late = prewrite(10, vec![put("k", "v")]);
     (late.for_update_ts, late.is_retry) = (ts(10), true);
     assert!(is_self_rolled_back(&store.refused(&late)));
 }
 
-/// Trap 2: a rollback does not overwrite a commit at the same timestamp, and is not forgotten either.
+/// Trap 2: a rollback must neither overwrite a commit record at the same timestamp nor be lost.
 #[test]
 fn a_rollback_at_the_timestamp_of_a_commit_goes_into_the_commits_record() {
     let mut store = Store::new();
@@ -77,7 +79,8 @@ fn a_rollback_at_the_timestamp_of_a_commit_goes_into_the_commits_record() {
     assert_eq!((outcome.changes, outcome.answer), (vec![], None));
 }
 
-/// Trap 2: the same for a client that gives up before its prewrite arrives.
+/// Trap 2: an overlapped rollback is also recorded when a client aborts before its prewrite
+/// arrives.
 #[test]
 fn a_prewrite_that_was_given_up_stays_so_at_the_timestamp_of_a_commit() {
     let mut store = Store::new();
@@ -89,13 +92,13 @@ fn a_prewrite_that_was_given_up_stays_so_at_the_timestamp_of_a_commit() {
     assert!(is_self_rolled_back(&store.refused(&asynchronous(20, &["k"]))));
 }
 
-/// Trap 2, the other way round.
+/// Trap 2: a commit must preserve an earlier rollback record at its commit timestamp.
 #[test]
 fn a_commit_at_the_timestamp_of_a_rollback_keeps_it() {
     let mut store = Store::new();
     store.prewritten(&asynchronous(10, &["k"]));
     assert_eq!(store.lock("k").unwrap().min_commit_ts, ts(11));
-    // Transaction 20 is rolled back on the key that transaction 10 has.
+    // Roll back transaction 20 on the key that transaction 10 has locked.
     let mut check = status("k", ts(20), ts(25));
     check.rollback_if_not_exist = true;
     assert_eq!(store.run(&check).unwrap().action, TxnAction::LockNotExistRollback);
@@ -107,7 +110,8 @@ fn a_commit_at_the_timestamp_of_a_rollback_keeps_it() {
     assert!(is_self_rolled_back(&store.refused(&prewrite(20, vec![put("k", "w")]))));
 }
 
-/// Trap 2: what can't happen is not written down.
+/// Trap 2: a lock does not need to track rollbacks below its `min_commit_ts`, because it cannot
+/// commit there.
 #[test]
 fn a_lock_that_commits_later_does_not_remember_a_rollback() {
     let mut store = Store::new();
@@ -117,7 +121,8 @@ fn a_lock_that_commits_later_does_not_remember_a_rollback() {
     assert_eq!(store.lock("k").unwrap().rollback_ts, []);
 }
 
-/// Trap 3: what GC removed does not come back, because GC is a command: every replica removes the same.
+/// Trap 3: a rollback cannot resurrect a collected version, because GC is a replicated command that
+/// removes the same records on every replica.
 #[test]
 fn a_rollback_after_gc_brings_nothing_back() {
     let mut store = Store::new();
@@ -130,7 +135,8 @@ fn a_rollback_after_gc_brings_nothing_back() {
     assert_eq!(store.got("k", 100), None);
 }
 
-/// Trap 4: every command that decides about a timestamp says so before the snapshot.
+/// Trap 4: a command that reads or rolls back at a timestamp must raise `max_ts` before its
+/// snapshot is taken.
 #[test]
 fn what_reads_or_ends_a_transaction_raises_max_ts() {
     let key = bytes("k");
@@ -142,7 +148,7 @@ fn what_reads_or_ends_a_transaction_raises_max_ts() {
     let mut check = status("k", ts(7), ts(9));
     assert_eq!(check.raises_max_ts(), Some(ts(9)));
     check.caller_start_ts = TimeStamp::MAX;
-    assert_eq!(check.raises_max_ts(), Some(ts(9)), "the newest is no time");
+    assert_eq!(check.raises_max_ts(), Some(ts(9)), "TimeStamp::MAX should not raise max_ts");
     for (op, raises) in [
         (MutationOp::Put, None),
         (MutationOp::Insert, Some(ts(7))),
@@ -153,7 +159,8 @@ fn what_reads_or_ends_a_transaction_raises_max_ts() {
     assert_eq!(pessimistic(7, 8, "k").raises_max_ts(), Some(ts(8)));
 }
 
-/// Trap 4 and 13: no commit at the very timestamp as of which a lock was taken and lost.
+/// Traps 4 and 13: no transaction may commit at exactly the `for_update_ts` of a pessimistic lock
+/// that was lost.
 #[test]
 fn a_lock_that_was_lost_is_not_taken_again_over_a_commit_at_its_timestamp() {
     let mut store = Store::new();
@@ -169,14 +176,15 @@ fn a_lock_that_was_lost_is_not_taken_again_over_a_commit_at_its_timestamp() {
     assert!(matches!(key_error(again), KeyError::WriteConflict { .. }));
 }
 
-/// Trap 4: the commit comes after every read, or the reader meets the lock.
+/// Trap 4: either the commit timestamp is above the read timestamp, or the reader encounters the
+/// lock.
 #[test]
 fn an_asynchronous_commit_is_above_every_read_and_in_the_way_of_later_ones() {
     let mut store = Store::new();
     store.memory.raise_max_ts(ts(50));
     let outcome = store.decide(&asynchronous(10, &["k"])).unwrap();
     assert_eq!(outcome.answer.min_commit_ts, ts(51));
-    // Not applied yet: the snapshot has nothing, the table has the lock.
+    // The prewrite is not applied yet, so the lock exists only in the in-memory table.
     assert_eq!(store.got("k", 60), None);
     let key = bytes("k");
     assert_eq!(store.memory.check_key(&key, &Read::at(ts(50))), Ok(()));
@@ -193,7 +201,7 @@ fn an_asynchronous_commit_is_above_every_read_and_in_the_way_of_later_ones() {
     assert!(matches!(key_error(store.get("k", 51)), KeyError::Locked(_)));
 }
 
-/// Trap 5: who is given a commit timestamp says that a new leader has to ask first up to where others have read.
+/// Trap 5: a command that computes a commit timestamp must make a new leader sync `max_ts` first.
 #[test]
 fn who_is_given_a_timestamp_needs_to_know_all_reads() {
     let asked = asynchronous(10, &["a", "b"]);
@@ -202,7 +210,8 @@ fn who_is_given_a_timestamp_needs_to_know_all_reads() {
     assert!(asked.needs_max_ts() && at_once.needs_max_ts() && !plain.needs_max_ts());
 }
 
-/// Trap 7: the flags are honoured, and a list of secondaries is none.
+/// Trap 7: only the request flags select the commit protocol. A list of secondaries does not enable
+/// async commit.
 #[test]
 fn a_transaction_gets_the_commit_that_it_asks_for() {
     let mut store = Store::new();
@@ -220,7 +229,8 @@ fn a_transaction_gets_the_commit_that_it_asks_for() {
     assert_eq!(store.got("f", 31), Some(bytes("v")));
 }
 
-/// Trap 7: what can't be given is said, and leaves plain locks.
+/// Trap 7: if `max_commit_ts` cannot be met, the prewrite reports the fallback and writes ordinary
+/// 2PC locks.
 #[test]
 fn a_timestamp_that_would_be_too_late_makes_the_request_fall_back() {
     for try_one_pc in [false, true] {
@@ -230,17 +240,17 @@ fn a_timestamp_that_would_be_too_late_makes_the_request_fall_back() {
             Prewrite { max_commit_ts: ts(40), try_one_pc, ..asynchronous(10, &["a", "b"]) };
         let answer = store.prewritten(&request);
         assert_eq!(answer, Default::default());
-        assert!(store.memory.is_empty(), "nothing is left in memory");
+        assert!(store.memory.is_empty(), "the fallback should leave no in-memory locks");
         let lock = store.lock("a").unwrap();
         assert!(!lock.use_async_commit && lock.secondaries.is_empty());
         assert_eq!(lock.min_commit_ts, TimeStamp::ZERO);
-        // Asked again with room enough: the locks that are there decide.
+        // A retry without `max_commit_ts` still uses 2PC, because the existing locks do.
         let again = Prewrite { max_commit_ts: TimeStamp::ZERO, ..request };
         assert_eq!(store.prewritten(&again), Default::default());
     }
 }
 
-/// Trap 8: an answer was lost, and the request comes again.
+/// Trap 8: a prewrite must be idempotent, because the client resends it if the response is lost.
 #[test]
 fn a_prewrite_that_is_sent_again_succeeds_with_the_same_timestamp() {
     let mut store = Store::new();
@@ -250,7 +260,7 @@ fn a_prewrite_that_is_sent_again_succeeds_with_the_same_timestamp() {
     let before = store.all();
     assert_eq!(store.prewritten(&request).min_commit_ts, first.min_commit_ts);
     assert_eq!(store.all(), before);
-    // Committed by somebody who resolved it.
+    // Retry after a lock resolver has committed the transaction.
     store.run(&commit(10, 11, &["a", "b"])).unwrap();
     let before = store.all();
     assert_eq!(store.prewritten(&request).min_commit_ts, ts(11));
@@ -258,18 +268,18 @@ fn a_prewrite_that_is_sent_again_succeeds_with_the_same_timestamp() {
     assert_eq!(store.prewritten(&at_once).one_pc_commit_ts, ts(11));
     assert_eq!(store.all(), before);
     assert!(store.memory.is_empty());
-    // And overtaken.
+    // Retry after another transaction has locked one of the keys.
     store.prewritten(&prewrite(60, vec![put("a", "w")]));
     assert_eq!(store.prewritten(&asynchronous(10, &["a", "b"])).min_commit_ts, ts(11));
 }
 
-/// Trap 9: a key that was locked and not changed conflicts nevertheless.
+/// Trap 9: a key that was locked but not changed must still cause write conflicts.
 #[test]
 fn a_lock_leaves_a_record_and_readers_see_through_it() {
     let mut store = Store::new();
     store.put_write("k", 5, &put_record(4, "v"));
     store.prewritten(&prewrite(10, vec![mutation(MutationOp::Lock, "k", "")]));
-    assert_eq!(store.got("k", 15), Some(bytes("v")), "readers do not mind it");
+    assert_eq!(store.got("k", 15), Some(bytes("v")), "a lock-only prewrite should not block reads");
     store.run(&commit(10, 20, &["k"])).unwrap();
     let last_change = LastChange::At(ts(5));
     let record = Write { last_change, ..Write::new(WriteKind::Lock, ts(10)) };
@@ -280,7 +290,7 @@ fn a_lock_leaves_a_record_and_readers_see_through_it() {
     assert_eq!(pairs[0].as_ref().unwrap().value, bytes("v"));
 }
 
-/// Trap 10: its own rollback stops a transaction, also with newer versions above it.
+/// Trap 10: a transaction's rollback record must block it even if newer versions exist.
 #[test]
 fn a_rollback_below_newer_versions_is_found() {
     let mut store = Store::new();
@@ -294,7 +304,7 @@ fn a_rollback_below_newer_versions_is_found() {
     assert!(matches!(key_error(late), KeyError::PessimisticLockRolledBack { .. }));
 }
 
-/// Trap 11: time is what the request says.
+/// Trap 11: lock expiry depends only on the request's `current_ts`, not on the store's clock.
 #[test]
 fn the_time_of_a_lock_is_over_when_the_asking_client_says_so() {
     let mut store = Store::new();
@@ -305,10 +315,10 @@ fn the_time_of_a_lock_is_over_when_the_asking_client_says_so() {
     assert_eq!(over.action, TxnAction::TtlExpireRollback);
     store.put_lock("l", &Lock::new(LockKind::Put, "l", ms(100), u64::MAX));
     let over = store.run(&status("l", ms(100), TimeStamp::MAX)).unwrap();
-    assert_eq!(over.action, TxnAction::TtlExpireRollback, "the largest timestamp is after all");
+    assert_eq!(over.action, TxnAction::TtlExpireRollback, "TimeStamp::MAX should expire every lock");
 }
 
-/// Trap 12: a reader is let past only by what is written down.
+/// Trap 12: a reader may bypass a lock only if the pushed `min_commit_ts` is persisted.
 #[test]
 fn a_pushed_transaction_can_not_commit_below_the_reader() {
     let mut store = Store::new();
@@ -319,14 +329,14 @@ fn a_pushed_transaction_can_not_commit_below_the_reader() {
     let answer = store.run(&check).unwrap();
     assert_eq!(answer.action, TxnAction::MinCommitTsPushed);
     assert_eq!(store.lock("k").unwrap().min_commit_ts, ts(51));
-    assert_eq!(store.got("k", 50), None, "the reader is past");
+    assert_eq!(store.got("k", 50), None, "the reader should bypass the pushed lock");
     let error = key_error(store.run(&commit(10, 50, &["k"])));
     let KeyError::CommitTsExpired { key, min_commit_ts, .. } = error else { panic!("{error}") };
     assert_eq!((key, min_commit_ts), (bytes("k"), ts(51)));
     store.run(&commit(10, 51, &["k"])).unwrap();
 }
 
-/// Trap 12: who promised nothing is not pushed.
+/// Trap 12: a lock with a zero `min_commit_ts` must not be pushed.
 #[test]
 fn a_transaction_without_a_smallest_commit_timestamp_is_not_pushed() {
     let mut store = Store::new();
@@ -337,7 +347,8 @@ fn a_transaction_without_a_smallest_commit_timestamp_is_not_pushed() {
     assert_eq!((outcome.changes, outcome.answer.action), (vec![], TxnAction::None));
 }
 
-/// Trap 13: the prewrite relies on the very lock that it knows.
+/// Trap 13: a prewrite must verify that the pessimistic lock has the `for_update_ts` that the
+/// client expects.
 #[test]
 fn a_lock_that_was_taken_again_later_is_not_the_one_that_was_meant() {
     let mut store = Store::new();
@@ -351,7 +362,8 @@ fn a_lock_that_was_taken_again_later_is_not_the_one_that_was_meant() {
     store.prewritten(&request);
 }
 
-/// Trap 14: a request that was on its way for long does not lock for a transaction that has ended.
+/// Trap 14: a delayed pessimistic lock request must not lock a key for a transaction that has
+/// ended.
 #[test]
 fn a_stale_pessimistic_lock_request_does_not_lock_again() {
     let mut store = Store::new();
@@ -360,12 +372,13 @@ fn a_stale_pessimistic_lock_request_does_not_lock_again() {
     assert!(matches!(key_error(late), KeyError::Committed { .. }));
     store.prewritten(&prewrite(40, vec![put("l", "v")]));
     let late = store.run(&pessimistic(40, 40, "l"));
-    assert!(matches!(key_error(late), KeyError::InvalidRequest(_)), "a prewrite is not undone");
+    assert!(matches!(key_error(late), KeyError::InvalidRequest(_)), "a prewritten lock should not be downgraded");
     assert_eq!(store.lock("l").unwrap().kind, LockKind::Put);
 }
 
-/// Trap 14: nor does a prewrite of a key that needs no pessimistic lock. It would be there for ever: the transaction is
-/// committed, and earlier than the lock permits.
+/// Trap 14: a delayed prewrite of a key that needs no pessimistic lock must not lock it again. The
+/// new lock could never be resolved, because the transaction has already committed below that
+/// lock's `min_commit_ts`.
 #[test]
 fn a_stale_prewrite_without_a_check_does_not_lock_again() {
     let mut store = Store::new();
@@ -378,7 +391,7 @@ fn a_stale_prewrite_without_a_check_does_not_lock_again() {
     assert_eq!(store.lock("k"), None);
 }
 
-/// Trap 15: a lock is an item of a scan, in its place, and counts.
+/// Trap 15: a scan returns each lock in key order among the pairs, and counts it towards the limit.
 #[test]
 fn a_scan_names_locked_keys_among_the_pairs() {
     let mut store = Store::new();
@@ -398,7 +411,7 @@ fn a_scan_names_locked_keys_among_the_pairs() {
     assert_eq!(keys, [(bytes("a"), false), (bytes("b"), true), (bytes("c"), true)]);
 }
 
-/// Asynchronous commit: only the secondaries know.
+/// The outcome of an async-commit transaction can only be determined from its secondaries.
 #[test]
 fn a_transaction_with_asynchronous_commit_is_never_ended_at_its_primary_alone() {
     let mut store = Store::new();

@@ -1,4 +1,4 @@
-//! Which keys were written between two versions.
+//! Tests for listing the keys that were written between two timestamps.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +27,10 @@ fn a_lock_that_may_become_a_version_is_as_good_as_one() {
 }
 
 proptest! {
-    /// Whoever has the pairs of the first version, and reads the keys that are listed at the second one, has all pairs of it.
+    /// The pairs at `since`, updated by reading the listed keys at `until`, must equal the pairs at
+    /// `until`.
     #[test]
-    fn what_is_not_listed_is_as_it_was(
+    fn unlisted_keys_are_unchanged(
         records in proptest::collection::btree_map((0u8..6, 1u64..40), 0u8..4, 0..60),
         (since, until) in (0u64..40, 0u64..40),
         limit in 1usize..4,

@@ -1,4 +1,4 @@
-//! What stands behind a command in a script.
+//! Parses the arguments of golden script commands.
 
 use std::error::Error as StdError;
 
@@ -10,7 +10,8 @@ use crate::support::bytes;
 
 pub(crate) type Fallible<T> = Result<T, Box<dyn StdError>>;
 
-/// Arguments that nobody has taken yet. Flags and options go first, then timestamps, then keys.
+/// The arguments that have not been consumed yet. Consume flags and options first, then timestamps,
+/// then keys.
 pub(crate) struct Arguments<'a>(Vec<&'a Argument>);
 
 impl<'a> Arguments<'a> {
@@ -18,14 +19,14 @@ impl<'a> Arguments<'a> {
         Arguments(all.iter().collect())
     }
 
-    /// Whether the word `name` is there.
+    /// Consumes the flag `name`, and returns true if it was present.
     pub(crate) fn flag(&mut self, name: &str) -> bool {
         let before = self.0.len();
         self.0.retain(|argument| !matches!(argument, Argument::Positional(word) if word == name));
         self.0.len() < before
     }
 
-    /// What stands behind `name=`, as often as it is there.
+    /// Consumes all `name=` options and returns their values.
     pub(crate) fn options(&mut self, name: &str) -> Vec<&'a str> {
         let mut found = Vec::new();
         self.0.retain(|argument| match argument {
@@ -38,7 +39,7 @@ impl<'a> Arguments<'a> {
         found
     }
 
-    /// What stands behind the last `name=`.
+    /// Consumes all `name=` options and returns the last value.
     pub(crate) fn option(&mut self, name: &str) -> Option<&'a str> {
         self.options(name).pop()
     }
@@ -55,33 +56,34 @@ impl<'a> Arguments<'a> {
         self.option(name).map_or(Ok(otherwise), |number| Ok(number.parse()?))
     }
 
-    /// The timestamp behind `name=`; zero if it is not there.
+    /// Consumes the `name=` option as a timestamp. Returns zero if it is absent.
     pub(crate) fn ts_option(&mut self, name: &str) -> Fallible<TimeStamp> {
         self.option(name).map_or(Ok(TimeStamp::ZERO), parse_ts)
     }
 
-    /// Start timestamps, as reads name transactions that they know about.
+    /// Consumes all `name=` options as start timestamps, for a read's `resolved` or `committed`
+    /// list.
     pub(crate) fn txns(&mut self, name: &str) -> Fallible<Vec<u64>> {
         self.options(name).into_iter().map(|ts| Ok(parse_ts(ts)?.0)).collect()
     }
 
-    /// `from=` and `to=`.
+    /// Consumes the `from=` and `to=` options as a key range.
     pub(crate) fn range(&mut self) -> KeyRange {
         let mut bound = |name| self.key_option(name).unwrap_or_default();
         KeyRange { start: bound("from"), end: bound("to") }
     }
 
-    /// The next word, a timestamp.
+    /// Consumes the next positional argument as a timestamp.
     pub(crate) fn ts(&mut self) -> Fallible<TimeStamp> {
         let is_word = |argument: &&Argument| matches!(argument, Argument::Positional(_));
-        let at = self.0.iter().position(is_word).ok_or("a timestamp is missing")?;
+        let at = self.0.iter().position(is_word).ok_or("missing timestamp argument")?;
         match self.0.remove(at) {
             Argument::Positional(word) => parse_ts(word),
-            other => Err(format!("{other} is no timestamp").into()),
+            other => Err(format!("invalid timestamp: {other}").into()),
         }
     }
 
-    /// All words that are left.
+    /// Consumes all remaining positional arguments as keys.
     pub(crate) fn keys(&mut self) -> Vec<Bytes> {
         let mut keys = Vec::new();
         self.0.retain(|argument| match argument {
@@ -94,20 +96,21 @@ impl<'a> Arguments<'a> {
         keys
     }
 
-    /// The only word that is left.
+    /// Consumes the only remaining positional argument as a key.
     pub(crate) fn key(&mut self) -> Fallible<Bytes> {
         let keys = self.keys();
-        let [key] = &keys[..] else { return Err(format!("one key, not {}", keys.len()).into()) };
+        let [key] = &keys[..] else { return Err(format!("expected one key, got {}", keys.len()).into()) };
         Ok(key.clone())
     }
 
-    /// Everything that is left: `a=1`, `insert/a=1`, `delete/a`, `lock/a`, `check-not-exists/a`.
+    /// Consumes all remaining arguments as mutations: `a=1`, `insert/a=1`, `delete/a`, `lock/a` or
+    /// `check-not-exists/a`.
     pub(crate) fn mutations(&mut self) -> Fallible<Vec<Mutation>> {
         let mutation = |argument: &'a Argument| {
             let (name, value) = match argument {
                 Argument::KeyValue(name, value) => (name, Some(parse_value(value)?)),
                 Argument::Positional(name) => (name, None),
-                other => return Err(format!("{other} is no mutation").into()),
+                other => return Err(format!("invalid mutation: {other}").into()),
             };
             let (op, key) = name.split_once('/').unwrap_or(("put", name));
             let op = match (op, &value) {
@@ -116,7 +119,7 @@ impl<'a> Arguments<'a> {
                 ("delete", None) => MutationOp::Del,
                 ("lock", None) => MutationOp::Lock,
                 ("check-not-exists", None) => MutationOp::CheckNotExists,
-                _ => return Err(format!("{argument} is no mutation").into()),
+                _ => return Err(format!("invalid mutation: {argument}").into()),
             };
             let value = value.unwrap_or_default();
             Ok(Mutation { op, key: bytes(key), value, ..Mutation::default() })
@@ -124,13 +127,13 @@ impl<'a> Arguments<'a> {
         self.0.drain(..).map(mutation).collect()
     }
 
-    /// Nothing may be left.
+    /// Returns an error if any argument was not consumed.
     pub(crate) fn finish(self) -> Fallible<()> {
-        self.0.first().map_or(Ok(()), |left| Err(format!("what is {left}?").into()))
+        self.0.first().map_or(Ok(()), |left| Err(format!("unexpected argument: {left}").into()))
     }
 }
 
-/// `12`, `5ms` for five milliseconds, or `max`.
+/// Parses a timestamp: `12`, `5ms` for five milliseconds, or `max`.
 pub(crate) fn parse_ts(text: &str) -> Fallible<TimeStamp> {
     match text.strip_suffix("ms") {
         _ if text == "max" => Ok(TimeStamp::MAX),
@@ -139,7 +142,7 @@ pub(crate) fn parse_ts(text: &str) -> Fallible<TimeStamp> {
     }
 }
 
-/// The text itself; `size/300` is a value of 300 bytes.
+/// Parses a value. `size/300` generates a 300-byte value, and any other text is used literally.
 fn parse_value(text: &str) -> Fallible<Bytes> {
     match text.strip_prefix("size/") {
         Some(size) => Ok(vec![b'x'; size.parse()?].into()),

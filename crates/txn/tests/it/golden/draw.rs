@@ -1,4 +1,4 @@
-//! Records, changes and answers as scripts show them.
+//! Formats records, changes and responses for golden script output.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ use types::{Bytes, Cf, Modify, TimeStamp, key};
 
 use super::arguments::Fallible;
 
-/// `12`, `5ms`, `5ms+1`, or `max`.
+/// Formats a timestamp as `12`, `5ms`, `5ms+1` or `max`.
 pub(crate) fn ts(ts: TimeStamp) -> String {
     match (ts.physical_ms(), ts.logical()) {
         _ if ts == TimeStamp::MAX => "max".to_owned(),
@@ -21,7 +21,7 @@ pub(crate) fn ts(ts: TimeStamp) -> String {
     }
 }
 
-/// A key or a value; of a long one only how long it is.
+/// Formats a key or value. Anything longer than 64 bytes is shown as `size/N`.
 pub(crate) fn text(bytes: &[u8]) -> String {
     if 64 < bytes.len() { format!("size/{}", bytes.len()) } else { key::display(bytes) }
 }
@@ -30,30 +30,30 @@ pub(crate) fn texts(texts: &[Bytes]) -> String {
     texts.iter().map(|one| text(one)).collect::<Vec<_>>().join(" ")
 }
 
-/// What was to be changed, one line each.
+/// Formats a list of changes, one per line.
 pub(crate) fn changes(changes: &[Modify]) -> Fallible<String> {
     let mut out = String::new();
     for change in changes {
         let (cf, stored, value) = match change {
             Modify::Put { cf, key, value } => (*cf, key, Some(value)),
             Modify::Delete { cf, key } => (*cf, key, None),
-            Modify::DeleteRange { .. } => return Err("no command removes ranges".into()),
+            Modify::DeleteRange { .. } => return Err("commands should never delete ranges".into()),
         };
         writeln!(out, "  {}", record(cf, stored, value)?)?;
     }
     Ok(out)
 }
 
-/// A record, or, without `value`, that it is gone.
+/// Formats a put of a record, or its deletion if `value` is `None`.
 fn record(cf: Cf, stored: &[u8], value: Option<&Bytes>) -> Fallible<String> {
     let (encoded, at) = match cf {
         Cf::Lock => (stored, None),
         Cf::Default | Cf::Write => {
-            let (encoded, at) = split_version(stored).ok_or("a key without its timestamp")?;
+            let (encoded, at) = split_version(stored).ok_or("key has no timestamp suffix")?;
             (encoded, Some(at))
         }
     };
-    let user = text(&key::decode_exact(encoded).ok_or("no memcomparable key")?);
+    let user = text(&key::decode_exact(encoded).ok_or("invalid memcomparable key")?);
     let at = at.map_or(String::new(), |at| format!("@{}", ts(at)));
     let name = match cf {
         Cf::Lock => "lock",
@@ -84,7 +84,7 @@ pub(crate) fn lock(lock: &Lock) -> String {
     out + &last_change(lock.last_change)
 }
 
-/// A lock as clients see it.
+/// Formats a lock as it is reported to clients.
 pub(crate) fn lock_info(info: &LockInfo) -> String {
     let (key, kind, start_ts) = (text(&info.key), lock_kind(info.kind), ts(info.start_ts));
     format!("{key}: {kind} by {start_ts}{}", promises(info))
@@ -99,7 +99,7 @@ fn lock_kind(kind: LockKind) -> &'static str {
     }
 }
 
-/// What a lock says beside what it is for, as far as it says anything.
+/// Formats a lock's primary key and those optional fields that are set.
 fn promises(info: &LockInfo) -> String {
     let mut out = format!(", primary {}", text(&info.primary));
     if info.ttl != 0 {
@@ -215,7 +215,8 @@ pub(crate) fn secondaries(found: &SecondaryLocks) -> String {
     }
 }
 
-/// What came of keys that were to be locked: `asked` says whether anything was asked about them.
+/// Formats the results of a pessimistic lock request. `wants_details` is true if the request asked
+/// for values or existence.
 pub(crate) fn locked_keys(keys: &[Bytes], results: &[LockedKey], asked: bool) -> String {
     let shown: Vec<_> = std::iter::zip(keys, results)
         .filter(|(_, result)| asked || result.locked_with_conflict_ts != TimeStamp::ZERO)

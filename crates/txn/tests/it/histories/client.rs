@@ -1,4 +1,4 @@
-//! A client's transaction.
+//! The client side of one transaction in a random history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use types::{Bytes, TimeStamp};
 
 use crate::support::ts;
 
-/// How a client wants to commit.
+/// The commit protocol that a client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     TwoPhase,
@@ -18,38 +18,39 @@ pub(crate) enum Mode {
     OnePhase,
 }
 
-/// A pessimistic lock that a client was told it has.
+/// A pessimistic lock that the store has granted to a client.
 #[derive(Clone, Debug)]
 pub(crate) struct Locked {
-    /// As of when.
+    /// The lock's `for_update_ts`.
     pub at: u64,
-    /// What it was shown.
+    /// The value that the lock request returned.
     pub value: Option<Bytes>,
 }
 
-/// A transaction, and what its client knows.
+/// A transaction and the state that its client keeps.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub start_ts: u64,
     pub is_pessimistic: bool,
     pub mode: Mode,
     pub max_commit_ts: u64,
-    /// One a key. The first is the primary and no check.
+    /// One mutation per key. The first is the primary, and is never `CheckNotExists`.
     pub mutations: Vec<Mutation>,
     pub locked: BTreeMap<Bytes, Locked>,
     pub prewritten: BTreeSet<Bytes>,
     pub min_commit_ts: u64,
-    /// A timestamp that it has taken, to commit at.
+    /// A commit timestamp that the client has fetched but not yet used.
     pub commit_ts: Option<u64>,
-    /// Some request fell back.
+    /// True if any prewrite fell back to 2PC.
     pub fell_back: bool,
-    /// Does nothing more of its own.
+    /// True if the client has stopped driving the transaction.
     pub is_done: bool,
-    /// What the client was told: committed when, or not.
+    /// The outcome reported to the client, if any. The inner value is the commit timestamp, or
+    /// `None` for an abort.
     pub told: Option<Option<u64>>,
-    /// What the records say in the end.
+    /// The final outcome according to the store's records, in the same form as `reported`.
     pub fate: Option<Option<u64>>,
-    /// Requests that it sent, and that may arrive again.
+    /// The requests that the client has sent, which may be delivered again.
     pub prewrites: Vec<Prewrite>,
     pub commits: Vec<Commit>,
     pub locks: Vec<PessimisticLock>,
@@ -60,13 +61,13 @@ impl Client {
         &self.mutations[0].key
     }
 
-    /// The keys that get locks.
+    /// Returns the keys that the transaction locks, which excludes `CheckNotExists` keys.
     pub(crate) fn keys(&self) -> Vec<Bytes> {
         let writes = self.mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists);
         writes.map(|mutation| mutation.key.clone()).collect()
     }
 
-    /// A prewrite of some of the mutations.
+    /// Builds a prewrite request for a subset of the transaction's mutations.
     pub(crate) fn prewrite(&self, mutations: Vec<Mutation>) -> Prewrite {
         let for_update_ts = self.locked.values().map(|locked| locked.at).max().unwrap_or(0);
         let constraints = mutations.iter().enumerate().filter_map(|(index, mutation)| {
@@ -84,13 +85,14 @@ impl Client {
             max_commit_ts: ts(self.max_commit_ts),
             use_async_commit: self.mode == Mode::Async,
             try_one_pc: self.mode == Mode::OnePhase,
-            // Always sent: it is not what asks for asynchronous commit.
+            // Always send the secondaries, to verify that the list alone does not enable async
+            // commit.
             secondaries: self.keys().split_off(1),
             ..Prewrite::default()
         }
     }
 
-    /// A request to lock one key.
+    /// Builds a pessimistic lock request for one key.
     pub(crate) fn lock(
         &self,
         key: &Bytes,
@@ -112,7 +114,8 @@ impl Client {
         }
     }
 
-    /// What the client says about its locks.
+    /// Returns the mutations for `keys`, with the pessimistic action that matches the transaction's
+    /// type.
     pub(crate) fn mutations_to_send(&self, keys: &[Bytes]) -> Vec<Mutation> {
         let wanted = self.mutations.iter().filter(|mutation| keys.contains(&mutation.key));
         wanted

@@ -1,4 +1,4 @@
-//! What must have been seen, once it is known which transactions were committed.
+//! Checks the reads and outcomes of a history against the set of committed transactions.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use types::Bytes;
 
 use super::client::Client;
 
-/// A read that was answered.
+/// A completed read and the value that it returned.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub key: Bytes,
@@ -15,18 +15,19 @@ pub(crate) struct Seen {
     pub value: Option<Bytes>,
 }
 
-/// By key and commit timestamp: who wrote, and what.
+/// The committed mutations, indexed by key and commit timestamp. Each entry holds the client index,
+/// the operation and the value.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     commits: BTreeMap<Bytes, BTreeMap<u64, (usize, MutationOp, Bytes)>>,
 }
 
 impl Oracle {
-    /// Knows what `clients` committed.
+    /// Builds the oracle from the transactions in `clients` that committed.
     pub(crate) fn new(clients: &[Client]) -> Oracle {
         let mut oracle = Oracle::default();
         for (index, client) in clients.iter().enumerate() {
-            let Some(commit_ts) = client.fate.expect("every transaction is decided") else {
+            let Some(commit_ts) = client.fate.expect("every transaction should have a final outcome") else {
                 continue;
             };
             for mutation in client.mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists) {
@@ -38,7 +39,7 @@ impl Oracle {
         oracle
     }
 
-    /// The value of `key` as of `at`.
+    /// Returns the value of `key` at timestamp `at`.
     fn value(&self, key: &Bytes, at: u64) -> Option<Bytes> {
         let commits = self.commits.get(key)?;
         let changes = commits.range(..=at).rev().filter(|(_, (_, op, _))| *op != MutationOp::Lock);
@@ -46,41 +47,43 @@ impl Oracle {
         (*op != MutationOp::Del).then(|| value.clone())
     }
 
-    /// Every read saw what was committed.
+    /// Asserts that every read returned the value committed at its timestamp.
     pub(crate) fn judge_reads(&self, reads: &[Seen]) {
         for read in reads {
             assert_eq!(read.value, self.value(&read.key, read.at), "{read:?}");
         }
     }
 
-    /// Every transaction that was committed relied on what was so.
+    /// Asserts that every client was told the true outcome, and that the preconditions of every
+    /// committed transaction held.
     pub(crate) fn judge_clients(&self, clients: &[Client]) {
         for (index, client) in clients.iter().enumerate() {
             if let (Some(told), Some(fate)) = (client.told, client.fate) {
-                assert_eq!(told, fate, "client {index} was told something else: {client:#?}");
+                assert_eq!(told, fate, "client {index} was told the wrong outcome: {client:#?}");
             }
             let Some(Some(commit_ts)) = client.fate else { continue };
             for mutation in &client.mutations {
                 let key = &mutation.key;
                 if mutation.op == MutationOp::CheckNotExists {
-                    assert_eq!(self.value(key, client.start_ts), None, "{key:?} of {index}");
+                    assert_eq!(self.value(key, client.start_ts), None, "client {index} passed CheckNotExists on existing key {key:?}");
                     continue;
                 }
                 if mutation.op == MutationOp::Insert {
-                    assert_eq!(self.value(key, commit_ts - 1), None, "{key:?} of {index}");
+                    assert_eq!(self.value(key, commit_ts - 1), None, "client {index} inserted existing key {key:?}");
                 }
                 let before = self.commits[key].range(..commit_ts).next_back();
-                // A pessimistic transaction rests on the moment at which it locked the key.
+                // For a pessimistic transaction, conflicts are measured from the key's
+                // `for_update_ts` instead of `start_ts`.
                 let locked = client.locked.get(key);
                 let since = locked.map_or(client.start_ts, |locked| locked.at);
                 if let Some((before, (other, _, _))) = before {
                     assert!(
                         *before <= since,
-                        "{other} committed {key:?} at {before}, {index} at {commit_ts}, seen at {since}"
+                        "write conflict on {key:?}: client {other} committed at {before}, but client {index} read at {since} and committed at {commit_ts}"
                     );
                 }
                 if let Some(locked) = locked {
-                    assert_eq!(locked.value, self.value(key, commit_ts - 1), "{key:?} of {index}");
+                    assert_eq!(locked.value, self.value(key, commit_ts - 1), "key {key:?} changed while client {index} held its pessimistic lock");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The store, its clients, and one step after the other.
+//! Simulates a store and its clients, one random action at a time.
 
 use engine::Family;
 use txn::{
@@ -21,7 +21,8 @@ use crate::support::{Store, bytes, ts};
 
 const KEYS: [&str; 4] = ["a", "b", "ba", "c"];
 
-/// One thing that happens.
+/// A random action. The fields select the operation, the client, the key and the operation's
+/// variations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Action {
     pub what: u8,
@@ -30,15 +31,16 @@ pub(crate) struct Action {
     pub flags: u8,
 }
 
-/// A prewrite that was decided and is on its way through the log.
+/// A prewrite that has been evaluated but not yet applied, as if it were in the Raft log.
 struct OnItsWay {
     changes: Vec<Modify>,
     answer: PrewriteAnswer,
-    /// Who is told when it has arrived.
+    /// The client to notify once the prewrite is applied, with its request. `None` if the response
+    /// is lost.
     asked_by: Option<(usize, Prewrite)>,
 }
 
-/// Everything.
+/// The complete state of a simulated history.
 pub(crate) struct World {
     store: Store,
     clock: u64,
@@ -65,7 +67,7 @@ impl World {
         self.clock
     }
 
-    /// What is on its way arrives.
+    /// Applies the pending prewrite, if any, and delivers its response.
     fn arrive(&mut self) {
         let Some(OnItsWay { changes, answer, asked_by }) = self.on_its_way.take() else { return };
         self.store.apply(&changes);
@@ -75,7 +77,8 @@ impl World {
         }
     }
 
-    /// Commands wait for the latches of what is on its way.
+    /// Runs a command. Applies the pending prewrite first, because a real command would wait for
+    /// its latches.
     fn run<C: Command>(&mut self, command: &C) -> Result<C::Answer, Error> {
         self.arrive();
         self.store.run(command)
@@ -87,7 +90,7 @@ impl World {
         if self.clients.is_empty() || what % 16 == 0 {
             return self.begin(who, flags);
         }
-        // Mostly those that began lately, so that transactions get to their end.
+        // Prefer the most recently started clients, so that transactions tend to finish.
         let among = if flags < 0xf0 { 4 } else { self.clients.len() };
         let who = self.clients.len() - 1 - usize::from(who) % self.clients.len().min(among);
         match what % 16 {
@@ -118,7 +121,8 @@ impl World {
                 0 => MutationOp::Del,
                 1 => MutationOp::Lock,
                 2 => MutationOp::Insert,
-                // With asynchronous commit the locks alone would decide, whatever the check says.
+                // Async commit cannot use `CheckNotExists`, because the locks alone decide the
+                // outcome even if the check fails.
                 3 if !is_pessimistic && mode != Mode::Async => MutationOp::CheckNotExists,
                 _ => MutationOp::Put,
             };
@@ -127,7 +131,7 @@ impl World {
             let value = if has_value { format!("{index:0len$}").into() } else { Bytes::new() };
             mutations.push(Mutation { op, key: bytes(key), value, ..Mutation::default() });
         }
-        // The primary is a key that is written.
+        // Move `CheckNotExists` mutations last, because the primary must be a key that gets a lock.
         mutations.sort_by_key(|mutation| mutation.op == MutationOp::CheckNotExists);
         if mutations.first().is_none_or(|first| first.op == MutationOp::CheckNotExists) {
             return;
@@ -157,7 +161,7 @@ impl World {
         });
     }
 
-    /// A pessimistic transaction locks one of its keys.
+    /// Makes a pessimistic transaction lock one of its keys.
     fn lock(&mut self, who: usize, key: &Bytes, flags: u8) {
         let client = &self.clients[who];
         let is_open = !client.is_done && client.prewrites.is_empty();
@@ -186,7 +190,7 @@ impl World {
         }
     }
 
-    /// A client prewrites one key, or all of them for one phase.
+    /// Makes a client prewrite one key, or all of its keys for 1PC.
     fn prewrite(&mut self, who: usize, key: &Bytes, flags: u8) {
         let client = &self.clients[who];
         if client.is_done || (client.is_pessimistic && client.locked.len() < client.keys().len()) {
@@ -204,7 +208,7 @@ impl World {
             Prewrite { is_retry: !client.prewrites.is_empty(), ..client.prewrite(mutations) };
         self.clients[who].prewrites.push(request.clone());
         if flags & 6 == 0 {
-            // It takes its time, and may come when nobody expects it any more.
+            // Delay the request. `resend` may deliver it much later.
             return;
         }
         self.arrive();
@@ -212,14 +216,14 @@ impl World {
         let is_answer_lost = flags & 24 == 0;
         let asked_by = (!is_answer_lost).then_some((who, request));
         let (changes, answer) = (outcome.changes, outcome.answer);
-        // Other people's reads may come before it arrives.
+        // Reads by other clients may run before the prewrite is applied.
         self.on_its_way = Some(OnItsWay { changes, answer, asked_by });
         if flags & 1 == 0 {
             self.arrive();
         }
     }
 
-    /// A client reads the answer.
+    /// Delivers a prewrite response to its client.
     fn prewritten(&mut self, who: usize, request: &Prewrite, answer: &PrewriteAnswer) {
         let keys: Vec<Bytes> = request.mutations.iter().map(|m| m.key.clone()).collect();
         let client = &mut self.clients[who];
@@ -255,7 +259,8 @@ impl World {
         }
     }
 
-    /// A client commits its primary, or, when it is committed, other keys.
+    /// Makes a client commit its primary, or another of its keys if the transaction is already
+    /// committed.
     fn commit(&mut self, who: usize, flags: u8) {
         let client = &self.clients[who];
         let primary = client.primary().clone();
@@ -278,7 +283,8 @@ impl World {
             return;
         }
         if flags & 1 == 0 && self.clients[who].commit_ts.is_none() {
-            // Others come between the timestamp and the commit.
+            // Fetch the commit timestamp now but commit in a later step, so that other clients can
+            // run in between.
             self.clients[who].commit_ts = Some(self.now());
             return;
         }
@@ -299,7 +305,7 @@ impl World {
         }
     }
 
-    /// A client rolls back, or vanishes, or says that it lives.
+    /// Makes a client crash, send a heartbeat, release its pessimistic locks or roll back.
     fn give_up(&mut self, who: usize, flags: u8) {
         let client = &self.clients[who];
         if client.is_done {
@@ -319,7 +325,8 @@ impl World {
             }
             _ => {
                 self.clients[who].is_done = true;
-                // Somebody else may have found all its keys prewritten, and committed it.
+                // The rollback can fail, because a resolver may have found all keys prewritten and
+                // committed the transaction.
                 if self.run(&BatchRollback { keys, start_ts }).is_ok() {
                     self.clients[who].told = Some(None);
                 }
@@ -327,7 +334,7 @@ impl World {
         }
     }
 
-    /// A time to read at: now, or a little earlier.
+    /// Returns a read timestamp at or slightly before the current time.
     fn read_ts(&mut self, flags: u8) -> u64 {
         let now = self.now();
         now.saturating_sub(u64::from(flags >> 4)).max(self.safe_point).max(1)
@@ -389,7 +396,9 @@ impl World {
         }
     }
 
-    /// Somebody meets the lock on `key`: asks its primary, and does what it says. `None` if that is to wait.
+    /// Resolves the lock on `key` as another client would, by checking its primary and applying the
+    /// outcome. Returns `None` if there is no lock, or if the caller must wait because the primary
+    /// is not prewritten yet.
     fn resolve(&mut self, key: &Bytes, caller: TimeStamp, is_over: bool) -> Option<TxnStatus> {
         self.arrive();
         let lock = self.store.lock(key)?;
@@ -439,7 +448,7 @@ impl World {
         Some(status)
     }
 
-    /// Whether all secondaries are locked, key by key.
+    /// Checks the secondaries of an async-commit transaction one at a time.
     fn ask_secondaries(&mut self, start_ts: TimeStamp, keys: Vec<Bytes>) -> Secondaries {
         let mut min_commit_ts = TimeStamp::ZERO;
         for key in keys {
@@ -456,11 +465,12 @@ impl World {
         Secondaries::Decided((min_commit_ts, true))
     }
 
-    /// A request arrives once more.
+    /// Delivers one of the client's earlier requests again.
     fn send_again(&mut self, who: usize, flags: u8) {
         let client = &self.clients[who];
         if client.start_ts <= self.safe_point {
-            // Its records may be gone; clients of that age are stopped by the safe point.
+            // GC may have removed this transaction's records. A real store rejects such requests
+            // with its safe point check.
             return;
         }
         let pick = |len: usize| (0 < len).then(|| usize::from(flags >> 2) % len.max(1));
@@ -468,7 +478,7 @@ impl World {
             0 | 1 => {
                 let Some(index) = pick(client.prewrites.len()) else { return };
                 let request = Prewrite { is_retry: true, ..client.prewrites[index].clone() };
-                // Nobody listens to the answer.
+                // The response is discarded.
                 let answer = self.run(&request).unwrap();
                 self.store.memory.release(&answer.memory_locks);
             }
@@ -487,7 +497,7 @@ impl World {
         }
     }
 
-    /// Ends what began before, and removes what nobody reads any more.
+    /// Advances the safe point, resolves all transactions at or below it, and runs GC.
     fn collect_garbage(&mut self, flags: u8) {
         let safe_point = self.clock.saturating_sub(u64::from(flags % 16) + 4).max(self.safe_point);
         self.end_all(safe_point);
@@ -497,18 +507,18 @@ impl World {
         let (keys, rest) =
             find_garbage(snapshot.as_ref(), &KeyRange::all(), point, 10, 1000).unwrap();
         assert_eq!(rest, None);
-        // Cut short, and finished later or not.
+        // Sometimes use a small limit to interrupt GC. A later run may or may not finish the work.
         let limit = if flags & 16 == 0 { 100 } else { 2 };
         let rest = self.run(&Gc { keys, safe_point: point, limit }).unwrap();
         if limit == 100 {
             assert_eq!(rest, Vec::<Bytes>::new());
             let snapshot = self.store.snapshot();
             let found = find_garbage(snapshot.as_ref(), &KeyRange::all(), point, 10, 1000).unwrap();
-            assert_eq!(found, (Vec::new(), None), "nothing is left to collect");
+            assert_eq!(found, (Vec::new(), None), "GC should leave no garbage");
         }
     }
 
-    /// Ends every transaction that began at or before `until`, and finds out how.
+    /// Resolves every transaction that started at or before `until`, and records its outcome.
     fn end_all(&mut self, until: u64) {
         self.arrive();
         let is_meant = |lock: &Lock| lock.start_ts.0 <= until;
@@ -516,8 +526,8 @@ impl World {
             let snapshot = self.store.snapshot();
             let (found, _) = find_locks(snapshot.as_ref(), &KeyRange::all(), is_meant, 1).unwrap();
             let Some((key, lock)) = found.into_iter().next() else { break };
-            self.resolve(&key, TimeStamp::ZERO, true).expect("its time is over");
-            assert_ne!(self.store.lock(&key), Some(lock), "{key:?} is resolved");
+            self.resolve(&key, TimeStamp::ZERO, true).expect("an expired lock should be resolvable");
+            assert_ne!(self.store.lock(&key), Some(lock), "the lock on {key:?} should have been resolved");
         }
         for index in 0..self.clients.len() {
             if self.clients[index].start_ts <= until && self.clients[index].fate.is_none() {
@@ -528,7 +538,8 @@ impl World {
         }
     }
 
-    /// When a transaction was committed, by its records: on all its keys at once, or on none.
+    /// Returns a transaction's commit timestamp according to its write records. Asserts that all
+    /// its keys agree.
     fn fate(&self, client: &Client) -> Option<u64> {
         let snapshot = self.store.snapshot();
         let mut reader = Reader::new(snapshot.as_ref());
@@ -537,11 +548,11 @@ impl World {
             record.commit_ts().map(|ts| ts.0)
         });
         let fate = fates.next().flatten();
-        assert!(fates.all(|other| other == fate), "committed in part: {client:#?}");
+        assert!(fates.all(|other| other == fate), "transaction is partially committed: {client:#?}");
         fate
     }
 
-    /// Ends everything and asks the oracle.
+    /// Resolves all transactions and checks the history against the oracle.
     pub(crate) fn finish(mut self) {
         let end = self.now();
         self.end_all(end);
@@ -557,10 +568,11 @@ impl World {
     }
 }
 
-/// What the secondaries of a transaction with asynchronous commit say.
+/// The result of checking the secondaries of an async-commit transaction.
 enum Secondaries {
-    /// The transaction fell back.
+    /// The transaction fell back to 2PC.
     NotAsync,
-    /// A commit timestamp, zero for none; and whether it is that of all the locks.
+    /// The outcome is known. If the flag is set, all secondaries are locked and the timestamp is
+    /// their highest `min_commit_ts`. Otherwise it is the commit timestamp, or zero for a rollback.
     Decided((TimeStamp, bool)),
 }

@@ -1,12 +1,14 @@
-//! A hash for many small numbers, of which a search takes hundreds of millions.
+//! A fast hasher for small integers. A search hashes hundreds of millions of them.
 
 use std::{collections::HashMap, hash::BuildHasherDefault, hash::Hasher};
 
-/// A map that takes it.
+/// A `HashMap` that uses [`Mix`].
 pub(crate) type Map<K, V> = HashMap<K, V, BuildHasherDefault<Mix>>;
 
-/// Every number is mixed in by a multiplication whose halves are folded. The search takes two states with one hash for
-/// one state: among ten million that happens once in 400,000 searches.
+/// A hasher that mixes in each integer with a folded 128-bit multiplication.
+///
+/// The search treats states with equal hashes as identical. With ten million states, a collision
+/// occurs in about one of 400,000 searches.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mix(u64);
 

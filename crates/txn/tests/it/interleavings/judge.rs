@@ -1,4 +1,4 @@
-//! What must hold in every state.
+//! The invariants that must hold in every state of the search.
 
 use super::{
     plan::KEYS,
@@ -7,7 +7,8 @@ use super::{
 };
 
 impl World {
-    /// Whether what is known of the transactions fits together.
+    /// Checks atomicity, write conflicts and snapshot reads for the transactions whose outcome is
+    /// known.
     pub(crate) fn judge(&self, state: &State) -> Result<(), String> {
         let mut fates = [None; 3];
         for (txn, plan) in self.plans.iter().enumerate() {
@@ -17,7 +18,7 @@ impl World {
             let claims: Vec<Ts> = recorded.chain(client.told).chain(found.fate).collect();
             let Some(&fate) = claims.first() else { continue };
             if claims.iter().any(|claim| *claim != fate) {
-                return Err(format!("transaction {txn} was committed at {claims:?} (0: never)"));
+                return Err(format!("transaction {txn} has inconsistent commit timestamps {claims:?} (0 means aborted)"));
             }
             if fate == 0 {
                 continue;
@@ -32,23 +33,24 @@ impl World {
                 };
                 if key(at).commit_of(client.start).is_none() && !is_to_be(key(at)) {
                     let key = KEYS[*at];
-                    return Err(format!("transaction {txn}, committed at {fate}, has lost {key}"));
+                    return Err(format!("transaction {txn} committed at {fate} but lost its write to {key}"));
                 }
             }
         }
         for (txn, other) in [(0, 1), (0, 2), (1, 2)] {
             let (Some(first), Some(second)) = (fates[txn], fates[other]) else { continue };
             let is_shared = self.plans[txn].mask() & self.plans[other].mask() != 0;
-            // What a pessimistic transaction does rests on the moment at which it got its lock.
+            // For a pessimistic transaction, conflicts are measured from its `for_update_ts`
+            // instead of its start timestamp.
             let since = |txn: usize| state.clients[txn].start.max(state.clients[txn].for_update);
             if is_shared && since(txn) < second && since(other) < first {
-                return Err(format!("transactions {txn} and {other} wrote a key at the same time"));
+                return Err(format!("concurrent transactions {txn} and {other} both wrote the same key"));
             }
         }
         self.judge_reads(state, fates)
     }
 
-    /// Every client saw what was committed up to its start.
+    /// Checks that every client read the values committed at or before its start timestamp.
     fn judge_reads(&self, state: &State, fates: [Option<Ts>; 3]) -> Result<(), String> {
         for (reader, client) in state.clients.iter().enumerate() {
             for (key, seen) in client.seen.iter().enumerate() {
@@ -61,7 +63,7 @@ impl World {
                 let newest = (0..3).filter(wrote).filter(is_visible).max_by_key(|txn| fates[*txn]);
                 if newest.map(|txn| txn as u8) != *seen {
                     let key = KEYS[key];
-                    return Err(format!("{reader} read {key} of {seen:?}, there was {newest:?}"));
+                    return Err(format!("transaction {reader} read {key} from writer {seen:?}, expected writer {newest:?}"));
                 }
             }
         }

@@ -1,13 +1,13 @@
-//! What transactions are going to do.
+//! Transaction plans and the scenarios that combine them.
 
-/// The keys. Requests and plans name them by their place.
+/// The keys used by all scenarios. Requests and plans refer to them by index.
 pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 
 const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 
-/// How a transaction wants to be committed.
+/// The commit protocol that a transaction requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     TwoPhase,
@@ -17,18 +17,20 @@ pub(crate) enum Mode {
 
 use Mode::{Async, OnePhase, TwoPhase};
 
-/// A transaction: it reads some keys, and then writes some.
+/// A transaction that first reads some keys and then writes some keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) mode: Mode,
     pub(crate) reads: &'static [usize],
-    /// The first is the primary.
+    /// The keys to write. The first is the primary.
     pub(crate) writes: &'static [usize],
-    /// Of `writes`, those that it locks and leaves as they are, as a mask.
+    /// A bitmask of the keys in `writes` that are locked but not changed.
     pub(crate) leaves: u8,
-    /// It must be committed right after its start, or fall back to two phases.
+    /// Sets `max_commit_ts` to just after the start timestamp, so that any later read forces a
+    /// fallback to 2PC.
     pub(crate) is_hasty: bool,
-    /// It locks its primary before it writes, and relies on everybody to do so who writes the others.
+    /// Takes a pessimistic lock on the primary before writing. The other keys are protected only if
+    /// all their writers lock the same primary.
     pub(crate) is_pessimistic: bool,
 }
 
@@ -49,13 +51,13 @@ impl Plan {
         Plan { is_pessimistic: true, ..self }
     }
 
-    /// All keys that it writes, as a mask.
+    /// Returns a bitmask of the keys in `writes`.
     pub(crate) fn mask(&self) -> u8 {
         self.writes.iter().map(|key| 1 << key).sum()
     }
 }
 
-/// Three transactions, each of which shares a key with each other.
+/// Returns three transactions, each of which shares one key with each of the other two.
 const fn ring(modes: [Mode; 3]) -> [Plan; 3] {
     [
         Plan::new(modes[0], &[], &[A, B]),
@@ -64,7 +66,7 @@ const fn ring(modes: [Mode; 3]) -> [Plan; 3] {
     ]
 }
 
-/// Transactions that meet.
+/// The named scenarios, each with three conflicting transactions.
 pub(crate) const SCENARIOS: &[(&str, [Plan; 3])] = &[
     ("two phases", ring([TwoPhase; 3])),
     ("asynchronous commit", ring([Async; 3])),

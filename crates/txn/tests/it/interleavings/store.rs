@@ -1,7 +1,8 @@
-//! What requests do to keys, worked out once.
+//! Executes requests against key states and memoizes the results.
 //!
-//! A search meets the same few states of a key again and again. So every state has a number, and for every request what
-//! the command makes of the numbers is kept: the commands themselves run some thousand times, not some million times.
+//! The search encounters the same few states of a key over and over. Each distinct state therefore
+//! gets an ID, and the result of each request on those IDs is cached. The real commands then run
+//! thousands of times instead of millions.
 
 use std::collections::HashMap;
 
@@ -23,10 +24,11 @@ use super::{
 };
 use crate::support::{Store, bytes, ts};
 
-/// Timestamps are small here. Zero is none.
+/// A compact timestamp. Zero means none.
 pub(crate) type Ts = u8;
 
-/// Something that is sent to a store. It names transactions by their start, and keys by their place in [`KEYS`].
+/// A request to a store. Transactions are identified by start timestamp, and keys by their index in
+/// [`KEYS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Request {
     Get {
@@ -34,13 +36,13 @@ pub(crate) enum Request {
         at: Ts,
         resolved: [Ts; 3],
     },
-    /// A pessimistic transaction wants its primary.
+    /// Acquires a pessimistic lock on the transaction's primary.
     Lock {
         start: Ts,
         for_update: Ts,
         primary: usize,
     },
-    /// Some keys of the plan `txn`, as a mask.
+    /// Prewrites the keys of plan `txn` that are set in the bitmask `keys`.
     Prewrite {
         txn: usize,
         start: Ts,
@@ -56,19 +58,20 @@ pub(crate) enum Request {
         start: Ts,
         key: usize,
     },
-    /// Somebody met a lock whose time is over. If it was a pessimistic one, he wants only that gone.
+    /// A CheckTxnStatus from a client that encountered an expired lock. If that lock was
+    /// pessimistic, the client only wants it removed.
     End {
         start: Ts,
         primary: usize,
         force_sync: bool,
         was_pessimistic: bool,
     },
-    /// The same from a client that knows nothing of asynchronous commit.
+    /// Like `CheckExpired`, but from an older client that does not support async commit.
     Cleanup {
         start: Ts,
         primary: usize,
     },
-    /// A reader met a lock and wants to be let past.
+    /// A CheckTxnStatus from a blocked reader, which pushes the lock's `min_commit_ts`.
     Push {
         start: Ts,
         primary: usize,
@@ -78,7 +81,7 @@ pub(crate) enum Request {
         start: Ts,
         key: usize,
     },
-    /// Commit zero is a rollback.
+    /// Resolves the lock on `key`. A zero `commit` rolls it back.
     Resolve {
         start: Ts,
         commit: Ts,
@@ -88,32 +91,34 @@ pub(crate) enum Request {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Answer {
-    /// Who wrote the value, as a place among the plans.
+    /// The result of a read, as the index of the plan that wrote the value.
     Value(Option<usize>),
-    /// Somebody else's lock is in the way.
+    /// Another transaction's lock blocked the request.
     Locked,
-    /// Locked, and to be committed at or above this; zero: the client takes a timestamp.
+    /// The prewrite succeeded with this `min_commit_ts`. Zero means that the client must fetch a
+    /// commit timestamp.
     Prewritten(Ts),
-    /// Committed then.
+    /// The transaction committed at this timestamp.
     Committed(Ts),
-    /// Rolled back, or to begin anew.
+    /// The transaction was rolled back, or must abort because of a write conflict.
     Lost,
-    /// A commit came too early, or a lock is asked for as of a time before somebody else's commit.
+    /// The request needs a newer timestamp. Either a commit was below `min_commit_ts`, or a
+    /// pessimistic lock found a newer version.
     Expired,
-    /// A pessimistic lock is not there any more.
+    /// The transaction's pessimistic lock is missing.
     Unlocked,
-    /// The lock is there: of asynchronous commit or not, and its smallest commit.
+    /// The lock still exists. Carries its async-commit flag and its `min_commit_ts`.
     UnderWay {
         is_async: bool,
         min_commit: Ts,
     },
-    /// The reader may pass.
+    /// The lock was pushed, so the reader may bypass it.
     Pushed,
     Done,
 }
 
 impl Request {
-    /// The keys whose state it sees and changes, as a mask.
+    /// Returns a bitmask of the keys that the request reads or modifies.
     fn keys(self) -> u8 {
         match self {
             Request::Prewrite { keys, .. } => keys,
@@ -130,22 +135,22 @@ impl Request {
     }
 }
 
-/// A state of a key, decoded.
+/// The stored records of one key, in raw and decoded form.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyState {
     records: Vec<(Cf, Bytes, Bytes)>,
     pub(crate) lock: Option<Lock>,
-    /// By commit timestamp: who, without rollbacks.
+    /// The key's commit records as `(commit_ts, start_ts)` pairs. Rollback records are excluded.
     pub(crate) commits: Vec<(Ts, Ts)>,
 }
 
 impl KeyState {
-    /// When the transaction `start` was committed here.
+    /// Returns the timestamp at which transaction `start` committed on this key.
     pub(crate) fn commit_of(&self, start: Ts) -> Option<Ts> {
         self.commits.iter().find(|(_, by)| *by == start).map(|(at, _)| *at)
     }
 
-    /// The lock of the transaction `start`, prewritten or not.
+    /// Returns the lock of transaction `start`, whether pessimistic or prewritten.
     pub(crate) fn lock_of(&self, start: Ts) -> Option<&Lock> {
         self.lock.as_ref().filter(|lock| lock.start_ts == ts(start.into()))
     }
@@ -153,18 +158,18 @@ impl KeyState {
 
 type Outcome = (Answer, [u32; 3], Ts);
 
-/// All states of keys that were met, and what requests make of them.
+/// All key states seen so far, and the cached results of requests on them.
 pub(crate) struct Stores {
     plans: [Plan; 3],
     states: Vec<KeyState>,
-    /// By their records.
+    /// Maps a key's raw records to its state ID.
     numbers: HashMap<Vec<(Cf, Bytes, Bytes)>, u32>,
     outcomes: Map<(Request, [u32; 3], Ts), Outcome>,
 }
 
 impl Stores {
     pub(crate) fn new(plans: [Plan; 3]) -> Stores {
-        // The first state of every key is that nothing is stored.
+        // State 0 is the empty key, in which every key starts.
         let numbers = HashMap::from([(Vec::new(), 0)]);
         Stores { plans, states: vec![KeyState::default()], numbers, outcomes: Map::default() }
     }
@@ -173,12 +178,13 @@ impl Stores {
         &self.states[number as usize]
     }
 
-    /// How often a command ran.
+    /// Returns the number of commands that were actually executed.
     pub(crate) fn commands(&self) -> usize {
         self.outcomes.len()
     }
 
-    /// What is answered, what becomes of the keys, and the largest timestamp that the store has seen.
+    /// Runs `request`, or looks up its cached result. Returns the response, the new key states and
+    /// the store's new `max_ts`.
     pub(crate) fn run(&mut self, request: Request, keys: [u32; 3], max_ts: Ts) -> Outcome {
         let seen: [u32; 3] =
             std::array::from_fn(|key| if request.keys() & 1 << key == 0 { 0 } else { keys[key] });
@@ -197,7 +203,7 @@ impl Stores {
         (answer, keys, max_ts)
     }
 
-    /// Runs the command on a store that has nothing but these keys.
+    /// Executes `request` on a fresh store that contains only the given key states.
     fn execute(&mut self, request: Request, keys: [u32; 3], max_ts: Ts) -> Outcome {
         let mut store = Store::new();
         store.memory.raise_max_ts(ts(max_ts.into()));
@@ -208,13 +214,13 @@ impl Stores {
             store.apply(&puts);
         }
         let answer = self.answer(&mut store, request);
-        assert!(store.memory.is_empty(), "a lock was left in memory");
+        assert!(store.memory.is_empty(), "the request left an in-memory lock behind");
         let mut after: [Vec<_>; 3] = Default::default();
         for (family, stored, value) in store.all() {
             let (cf, encoded) = match family {
                 Family::Lock => (Cf::Lock, &stored[..]),
                 Family::Write => (Cf::Write, split_version(&stored).unwrap().0),
-                _ => panic!("a value beside its record"),
+                _ => panic!("unexpected value in the default column family"),
             };
             let user = key::decode_exact(encoded).unwrap();
             let place = KEYS.iter().position(|key| key.as_bytes() == &user[..]).unwrap();
@@ -360,7 +366,7 @@ impl Stores {
     }
 }
 
-/// The answer of a command, or what its error means to who sent it.
+/// Runs a command, and converts its result or its error into a `Response`.
 fn run<C: Command>(
     store: &mut Store,
     command: &C,
@@ -375,7 +381,7 @@ fn run<C: Command>(
             KeyError::TxnLockNotFound { .. } | KeyError::PessimisticLockRolledBack { .. } => {
                 Answer::Lost
             }
-            // It asks to lock what it has prewritten.
+            // A delayed lock request arrived after the transaction had prewritten the key.
             KeyError::InvalidRequest(_) => Answer::Done,
             KeyError::Committed { commit_ts, .. } => Answer::Committed(small(commit_ts)),
             KeyError::TxnNotFound { .. } => Answer::Done,
@@ -421,5 +427,5 @@ fn name(key: usize) -> Bytes {
 }
 
 fn small(ts: TimeStamp) -> Ts {
-    ts.0.try_into().expect("a search has few timestamps")
+    ts.0.try_into().expect("timestamps in a search should fit in a u8")
 }

@@ -1,8 +1,14 @@
-//! Three clients, those who meet their locks, and everything that may happen next.
+//! The state machine that the search explores: three clients, their lock resolvers, and the
+//! possible next steps.
 //!
-//! A client sends the prewrites of its keys side by side, hears the answers in any order, and commits. All else is
-//! *trouble*: a request whose answer is lost, or that arrives once more, or late; a client that gives up; somebody who
-//! meets a lock, takes its time for over, and ends the transaction. A client that dies is one that does nothing more.
+//! In the fault-free case, a client sends its prewrites concurrently, receives the responses in any
+//! order, and commits. Everything else is a *fault*:
+//!
+//! - A response is lost, or a request is duplicated or delayed.
+//! - A client aborts its transaction.
+//! - A resolver encounters a lock, considers it expired and resolves the transaction.
+//!
+//! A crashed client is modelled as one that takes no further steps.
 
 use std::fmt;
 
@@ -11,7 +17,7 @@ use super::{
     store::{Answer, Request, Stores, Ts},
 };
 
-/// No bound to trouble.
+/// The fault budget that allows any number of faults.
 pub(crate) const UNBOUNDED: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -19,53 +25,53 @@ pub(crate) enum Phase {
     #[default]
     Idle,
     Reads,
-    /// A pessimistic transaction waits for its lock.
+    /// A pessimistic transaction is acquiring its lock.
     Locks,
     Prewrites,
-    /// All is prewritten; the client asks for a timestamp.
+    /// All keys are prewritten, and the client is fetching a commit timestamp.
     Timestamp,
     Commits,
     Over,
 }
 
-/// What a client knows.
+/// The state of one client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Client {
     pub(crate) start: Ts,
-    /// As of when a pessimistic one has its lock; zero: it is none.
+    /// The `for_update_ts` of a pessimistic transaction. Zero for an optimistic one.
     pub(crate) for_update: Ts,
     phase: Phase,
-    /// Keys whose answer it heard in this phase, as a mask.
+    /// A bitmask of the keys that have been acknowledged in the current phase.
     heard: u8,
     min_commit: Ts,
     fell_back: bool,
     commit: Ts,
-    /// It takes its locks back.
+    /// True if the client is rolling back its locks.
     gives_up: bool,
-    /// Transactions that let it past, as a mask.
+    /// A bitmask of the transactions whose locks this client has pushed and may bypass.
     passes: u8,
-    /// By key: that it was read, and whose value it had.
+    /// For each key that the client has read, the transaction that wrote the value, if any.
     pub(crate) seen: [Option<Option<u8>>; 3],
-    /// What its user was told: when it was committed; zero: that it was not.
+    /// The outcome reported to the application: the commit timestamp, or zero for an abort.
     pub(crate) told: Option<Ts>,
 }
 
-/// What others have found out about a transaction whose lock they met.
+/// The progress that lock resolvers have made on a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Finding {
-    /// The primary told them to look at the other keys.
+    /// True if the primary has an async-commit lock, so the secondaries must be checked.
     asked: bool,
-    /// The keys that they found locked, as a mask.
+    /// A bitmask of the keys that were found locked.
     locked: u8,
     min_commit: Ts,
-    /// Not all keys have locks of asynchronous commit.
+    /// True if a key has a lock without async commit, so the transaction fell back to 2PC.
     force_sync: bool,
-    /// When it was committed; zero: never.
+    /// The outcome, once known: the commit timestamp, or zero for a rollback.
     pub(crate) fate: Option<Ts>,
 }
 
 impl Finding {
-    /// Nothing more has to be found out.
+    /// Creates the resolver state for a transaction whose outcome is known.
     fn of(fate: Ts) -> Finding {
         Finding { fate: Some(fate), ..Finding::default() }
     }
@@ -73,14 +79,14 @@ impl Finding {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
-    /// By key, its number among the states of keys.
+    /// The state ID of each key.
     pub(crate) keys: [u32; 3],
-    /// By store, the largest timestamp that it has seen.
+    /// The `max_ts` of each store.
     max_ts: [Ts; 3],
     now: Ts,
     pub(crate) clients: [Client; 3],
     pub(crate) findings: [Finding; 3],
-    /// How much more of it there may be.
+    /// The number of faults that may still occur.
     trouble: u8,
 }
 
@@ -102,36 +108,36 @@ impl State {
         State { trouble, ..*self }
     }
 
-    /// Trouble that changes nothing but its own bound is none.
+    /// Returns true if the states differ in anything other than the fault budget.
     fn differs_from(&self, other: &State) -> bool {
         State { trouble: self.trouble, ..*other } != *self
     }
 }
 
-/// One thing that happens, for people who read how it came to the worst.
+/// One step of an execution, for printing counterexamples.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     Begins(usize),
-    /// Somebody asks, and hears the answer.
+    /// A client sends a request and receives the response.
     Asks(usize, Request, Answer),
-    /// A request of a client arrives, and nobody hears the answer.
+    /// A client's request is delivered, but the response is lost.
     Unheard(Request, Answer),
     TakesTimestamp(usize),
     GivesUp(usize),
-    /// Who met a lock of a transaction asks.
+    /// A lock resolver sends a request and receives the response.
     Resolver(Request, Answer),
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Step::Begins(txn) => write!(f, "{txn} begins"),
-            Step::Asks(txn, request, answer) => write!(f, "{txn} asks: {request:?} → {answer:?}"),
-            Step::Unheard(request, answer) => write!(f, "unheard: {request:?} → {answer:?}"),
-            Step::TakesTimestamp(txn) => write!(f, "{txn} takes a timestamp to commit at"),
-            Step::GivesUp(txn) => write!(f, "{txn} gives up"),
+            Step::Begins(txn) => write!(f, "client {txn} begins"),
+            Step::Asks(txn, request, answer) => write!(f, "client {txn}: {request:?} → {answer:?}"),
+            Step::Unheard(request, answer) => write!(f, "response lost: {request:?} → {answer:?}"),
+            Step::TakesTimestamp(txn) => write!(f, "client {txn} fetches a commit timestamp"),
+            Step::GivesUp(txn) => write!(f, "client {txn} aborts"),
             Step::Resolver(request, answer) => {
-                write!(f, "who met a lock: {request:?} → {answer:?}")
+                write!(f, "resolver: {request:?} → {answer:?}")
             }
         }
     }
@@ -140,9 +146,9 @@ impl fmt::Display for Step {
 pub(crate) struct World {
     pub(crate) plans: [Plan; 3],
     pub(crate) stores: Stores,
-    /// By key, its store. One phase needs all keys in one.
+    /// The store that holds each key. Scenarios with 1PC put all keys on one store.
     store_of: [usize; 3],
-    /// Whether anybody chooses a timestamp by what was read.
+    /// True if any transaction derives its commit timestamp from `max_ts`.
     needs_max_ts: bool,
 }
 
@@ -154,12 +160,13 @@ impl World {
         World { plans, stores: Stores::new(plans), store_of, needs_max_ts }
     }
 
-    /// How many different commands were run.
+    /// Returns the number of distinct commands that were executed.
     pub(crate) fn commands(&self) -> usize {
         self.stores.commands()
     }
 
-    /// A request that is about `key` arrives.
+    /// Delivers `request` to the store that holds `key`. Returns the response and the resulting
+    /// state.
     fn send(&mut self, state: &State, key: usize, request: Request) -> (Answer, State) {
         let mut after = *state;
         let max_ts = &mut after.max_ts[self.store_of[key]];
@@ -171,10 +178,11 @@ impl World {
         (answer, after)
     }
 
-    /// Everything that may happen next and changes anything.
+    /// Returns all possible next steps that change the state.
     ///
     /// # Errors
-    /// A key stays locked for ever if the client of its lock dies.
+    /// Returns an error if a resolver cannot make progress on a lock, which would then remain
+    /// forever if its client crashed.
     pub(crate) fn steps(&mut self, state: &State) -> Result<Vec<(Step, State)>, String> {
         let mut steps = Vec::with_capacity(32);
         for who in 0..self.plans.len() {
@@ -194,7 +202,7 @@ impl World {
             if !steps[before..].iter().any(|(_, after)| state.differs_from(after))
                 && let Some(key) = state.keys.iter().position(|key| self.has_lock(*key, start))
             {
-                return Err(format!("{} stays locked if the client of {who} dies", KEYS[key]));
+                return Err(format!("key {} stays locked forever if client {who} crashes", KEYS[key]));
             }
             if !is_free && state.trouble == 0 {
                 steps.truncate(before);
@@ -211,7 +219,7 @@ impl World {
         self.stores.state(key).lock_of(start).is_some()
     }
 
-    /// What a client does.
+    /// Adds the fault-free steps that a client can take next.
     fn client(&mut self, state: &State, who: usize, steps: &mut Vec<(Step, State)>) {
         let (plan, client) = (self.plans[who], state.clients[who]);
         let start = client.start;
@@ -263,7 +271,7 @@ impl World {
             }
             Phase::Commits => {
                 for &key in plan.writes {
-                    // The primary first: it decides.
+                    // Commit the primary first, because it decides the transaction.
                     let is_due = client.told.is_some() || key == plan.writes[0];
                     if !is_due || client.heard & 1 << key != 0 {
                         continue;
@@ -285,7 +293,8 @@ impl World {
         }
     }
 
-    /// A client reads its next key, or finds a way past a lock.
+    /// Adds the step in which a client reads its next key. If the key is locked, also adds a step
+    /// that pushes the lock.
     fn read(&mut self, state: &State, who: usize, steps: &mut Vec<(Step, State)>) {
         let (plan, client) = (self.plans[who], state.clients[who]);
         let at = client.start;
@@ -315,7 +324,7 @@ impl World {
         }
     }
 
-    /// What may go wrong with a client.
+    /// Adds the faults that can affect a client: delayed or duplicate requests, and an abort.
     fn trouble(&mut self, state: &State, who: usize, steps: &mut Vec<(Step, State)>) {
         let (plan, client) = (self.plans[who], state.clients[who]);
         let start = client.start;
@@ -339,7 +348,8 @@ impl World {
             let (answer, after) = self.send(state, key, request);
             steps.push((Step::Unheard(request, answer), after));
         }
-        // With asynchronous commit and in one phase, a client that does not know can't take anything back.
+        // Only a 2PC client may abort during the prewrite. With async commit or 1PC, the
+        // transaction may already be committed.
         if client.phase == Phase::Prewrites && plan.mode == Mode::TwoPhase {
             let mut after = *state;
             let told = Some(0);
@@ -348,7 +358,7 @@ impl World {
         }
     }
 
-    /// Somebody met a lock of `txn`, and takes its time for over.
+    /// Adds the steps of a resolver that has encountered a lock of `txn` and considers it expired.
     fn resolver(&mut self, state: &State, txn: usize, steps: &mut Vec<(Step, State)>) {
         let (plan, found) = (self.plans[txn], state.findings[txn]);
         let start = state.clients[txn].start;
@@ -372,7 +382,8 @@ impl World {
                     requests.push((primary, request));
                 }
             }
-            // Of asynchronous commits with more keys, Cleanup takes back what was committed; with TiKV too.
+            // Cleanup can roll back a committed async-commit transaction that has secondaries, as
+            // it does in TiKV. Exclude that case.
             let is_decided_here = plan.mode == Mode::TwoPhase || plan.writes.len() == 1;
             if is_decided_here && plan.writes.iter().any(|key| lock(key).is_some()) {
                 requests.push((primary, Request::Cleanup { start, primary }));
@@ -402,7 +413,8 @@ impl World {
     }
 }
 
-/// The keys of each prewrite: one, or in one phase all.
+/// Returns the key bitmask of each prewrite request. 1PC sends all keys in one request, and the
+/// other protocols send one key per request.
 fn batches(plan: &Plan) -> impl Iterator<Item = u8> {
     let all = plan.mask();
     let is_one = plan.mode == Mode::OnePhase;
@@ -410,7 +422,7 @@ fn batches(plan: &Plan) -> impl Iterator<Item = u8> {
     single.chain(is_one.then_some(all))
 }
 
-/// The phase in which a client begins to write.
+/// Returns the first phase after the reads.
 fn writes(plan: &Plan) -> Phase {
     if plan.is_pessimistic { Phase::Locks } else { Phase::Prewrites }
 }
@@ -419,7 +431,7 @@ fn first(keys: u8) -> usize {
     keys.trailing_zeros() as usize
 }
 
-/// A client hears what came of a prewrite.
+/// Updates a client's state with a prewrite response.
 fn prewritten(plan: &Plan, client: &mut Client, keys: u8, answer: Answer) {
     match answer {
         Answer::Prewritten(min_commit) => {
@@ -443,13 +455,14 @@ fn prewritten(plan: &Plan, client: &mut Client, keys: u8, answer: Answer) {
         Answer::Unlocked if plan.mode == Mode::TwoPhase => {
             (client.phase, client.told, client.gives_up) = (Phase::Over, Some(0), true);
         }
-        // The lock of another may have been in the way, and a late request may still find it gone.
+        // The outcome is unknown. Another transaction's lock may have caused the error, and a
+        // delayed prewrite can still succeed once that lock is released.
         Answer::Unlocked => client.phase = Phase::Over,
         _ => {}
     }
 }
 
-/// A client hears what came of a commit.
+/// Updates a client's state with a commit response.
 fn committed(plan: &Plan, client: &mut Client, key: usize, answer: Answer) {
     match answer {
         Answer::Committed(at) => {
