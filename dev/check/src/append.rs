@@ -1,20 +1,27 @@
-//! Snapshot isolation of transactions that append to lists and read them, by what their clients saw alone.
+//! A snapshot isolation checker for list-append histories, in the style of Jepsen's Elle. It uses
+//! only what clients observed.
 //!
-//! An element is appended once. So a list says in which order its writers came, and a reader says after whom it came and
-//! before whom. That makes a graph of transactions (after Adya; that lists give it all away is Elle's idea):
+//! Each element is appended exactly once. A list therefore reveals the order of its writers, and a
+//! read reveals where the reader falls in that order. This yields Adya's dependency graph between
+//! transactions:
 //!
 //! | edge | from | to |
 //! |---|---|---|
-//! | `ww` | who has appended an element | who has appended the next one |
-//! | `wr` | who has appended the last element of a list | who has read that list |
-//! | `rw` | who has read a list | who has appended the next element |
-//! | time | whose answer came | who began after that |
+//! | `ww` | the writer of an element | the writer of the next element |
+//! | `wr` | the writer of a list's last element | a reader of that list |
+//! | `rw` | a reader of a list | the writer of the next element |
+//! | real time | a transaction that completed | a transaction that began afterwards |
 //!
-//! Snapshots can't explain a circle in it, unless two `rw` follow each other: that is *write skew*, which snapshot isolation
-//! permits. Circles have names by what they are made of: `ww` alone G0, with `wr` G1c, with one `rw` G-single, with several
-//! that are apart a *long fork* (two readers who disagree about which of two writers was first).
+//! Snapshot isolation forbids every cycle in this graph, except those with two consecutive `rw`
+//! edges (*write skew*). A forbidden cycle is classified by its edges:
 //!
-//! Moments are all different: use a counter, not a clock.
+//! - G0 has only `ww` edges.
+//! - G1c has `ww` and `wr` edges.
+//! - G-single has exactly one `rw` edge.
+//! - A *long fork* has several non-adjacent `rw` edges, as when two readers disagree about the
+//!   order of two writers.
+//!
+//! All event times must be distinct, so use a counter rather than a clock.
 
 mod graph;
 
@@ -23,16 +30,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::graph::{Edge, Graph};
 use crate::{Verdict, Violation};
 
-/// Names a transaction of a history.
+/// A handle to a transaction in a [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Transaction(usize);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
-    /// Its client never heard.
+    /// The outcome is unknown, because the client received no response.
     #[default]
     Open,
-    /// At this moment it was answered that it is committed.
+    /// The commit was acknowledged at this time.
     Committed(u64),
     Aborted,
 }
@@ -41,61 +48,63 @@ enum State {
 struct Entry {
     begin: u64,
     state: State,
-    /// Lists as they were before its own appends.
+    /// The lists that the transaction read, excluding its own appends.
     reads: Vec<(u64, Vec<u64>)>,
     appends: Vec<(u64, u64)>,
 }
 
-/// Transactions on lists, which were empty before them.
+/// A history of list-append transactions. All lists are initially empty.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     entries: Vec<Entry>,
 }
 
-/// Who has appended each element: the transaction, and whether it was its last one to that list.
+/// Maps each `(key, element)` pair to its writer, and to whether it was that writer's last append
+/// to the key.
 type Writers = BTreeMap<(u64, u64), (usize, bool)>;
 
 impl History {
-    /// A transaction begins.
+    /// Records that a transaction began at time `begin`.
     pub fn begin(&mut self, begin: u64) -> Transaction {
         self.entries.push(Entry { begin, ..Entry::default() });
         Transaction(self.entries.len() - 1)
     }
 
-    /// It has read the list of `key`, before it has appended to it.
+    /// Records that `transaction` read `list` from `key`. The read must precede the transaction's
+    /// own appends to that key.
     pub fn read(&mut self, transaction: Transaction, key: u64, list: Vec<u64>) {
         self.entries[transaction.0].reads.push((key, list));
     }
 
-    /// It appends an element to the list of `key`.
+    /// Records that `transaction` appended `element` to the list at `key`.
     pub fn append(&mut self, transaction: Transaction, key: u64, element: u64) {
         self.entries[transaction.0].appends.push((key, element));
     }
 
-    /// It was answered at `end` that it is committed.
+    /// Records that the commit of `transaction` was acknowledged at time `end`.
     pub fn committed(&mut self, transaction: Transaction, end: u64) {
         self.entries[transaction.0].state = State::Committed(end);
     }
 
-    /// It was answered that it never will be committed. What it has read counts for nothing.
+    /// Records that `transaction` definitely aborted. Its reads are not checked.
     pub fn aborted(&mut self, transaction: Transaction) {
         self.entries[transaction.0].state = State::Aborted;
     }
 
-    /// How many transactions began.
+    /// Returns the number of transactions in the history.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether none began.
+    /// Returns true if the history has no transactions.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Whether snapshots explain what was read.
+    /// Checks that the history satisfies snapshot isolation.
     ///
     /// # Errors
-    /// They do not; the property is the name of the anomaly.
+    /// Returns a [`Violation`] whose property identifies the anomaly.
     pub fn check(&self) -> Verdict {
         let writers = self.writers();
         let orders = self.orders(&writers)?;
@@ -110,13 +119,13 @@ impl History {
             for (at, (key, element)) in entry.appends.iter().enumerate() {
                 let is_last = entry.appends[at + 1..].iter().all(|(other, _)| other != key);
                 let before = writers.insert((*key, *element), (number, is_last));
-                assert!(before.is_none(), "element {element} is appended once");
+                assert!(before.is_none(), "element {element} was appended more than once");
             }
         }
         writers
     }
 
-    /// What was read by transactions that may have happened.
+    /// Returns the reads of committed transactions as `(reader, key, list)`.
     fn reads(&self) -> impl Iterator<Item = (usize, u64, &[u64])> {
         let entries = self.entries.iter().enumerate();
         let read = entries.filter(|(_, entry)| matches!(entry.state, State::Committed(_)));
@@ -125,7 +134,8 @@ impl History {
         })
     }
 
-    /// The longest list that was read of each key. All others are beginnings of it.
+    /// Returns the version order of each key, which is the longest list read from it. Checks that
+    /// every read is valid and is a prefix of that list.
     fn orders(&self, writers: &Writers) -> Result<BTreeMap<u64, &[u64]>, Violation> {
         let mut orders: BTreeMap<u64, &[u64]> = BTreeMap::new();
         for (reader, key, list) in self.reads() {
@@ -139,21 +149,21 @@ impl History {
             let mut seen = BTreeSet::new();
             for (at, element) in list.iter().enumerate() {
                 let Some((writer, is_last)) = writers.get(&(key, *element)) else {
-                    return fails("lists have appended elements", format!("nobody has {element}"));
+                    return fails("reads return only appended elements", format!("no transaction appended element {element}"));
                 };
                 if !seen.insert(element) {
-                    return fails("an element is in a list once", format!("{element}"));
+                    return fails("lists contain no duplicate elements", format!("element {element} appears twice"));
                 }
                 if self.entries[*writer].state == State::Aborted {
-                    return fails("G1a: aborted writes are not read", format!("{element}"));
+                    return fails("G1a: aborted writes are not read", format!("element {element} was appended by an aborted transaction"));
                 }
                 if at + 1 == list.len() && !is_last && *writer != reader {
-                    return fails("G1b: intermediate writes are not read", format!("{element}"));
+                    return fails("G1b: intermediate writes are not read", format!("element {element} is not its writer's last append"));
                 }
             }
             let longest = orders.entry(key).or_default();
             if !longest.starts_with(list) && !list.starts_with(longest) {
-                return fails("lists only grow at their ends", format!("others read {longest:?}"));
+                return fails("reads of a list are prefixes of one another", format!("another read returned {longest:?}"));
             }
             if longest.len() < list.len() {
                 *longest = list;
@@ -162,7 +172,8 @@ impl History {
         Ok(orders)
     }
 
-    /// What was acknowledged before a reader began is in the list that it has read.
+    /// Checks that every append acknowledged before some read of its key began appears in that
+    /// key's version order.
     fn no_append_is_lost(&self, orders: &BTreeMap<u64, &[u64]>) -> Verdict {
         let mut begun: BTreeMap<u64, u64> = BTreeMap::new();
         for (reader, key, _) in self.reads() {
@@ -174,7 +185,7 @@ impl History {
             for (key, element) in &entry.appends {
                 let is_there = orders.get(key).is_some_and(|order| order.contains(element));
                 if !is_there && begun.get(key).is_some_and(|begin| end < *begin) {
-                    let details = format!("{element} is not in list {key}: {entry:?}");
+                    let details = format!("element {element} is missing from list {key}: {entry:?}");
                     return Err(Violation::new("no acknowledged append is lost", details));
                 }
             }

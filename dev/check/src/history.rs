@@ -1,8 +1,9 @@
-//! Linearizability of one key: there is an order of its operations that respects real time and explains every answer.
+//! A linearizability checker for a single register (one key).
 //!
-//! How that is found out: `history/search.rs`.
+//! A history is linearizable if some total order of its operations respects real time and is
+//! consistent with every response. `history/search.rs` implements the search for that order.
 //!
-//! Moments are all different: use a counter, not a clock.
+//! All event times must be distinct, so use a counter rather than a clock.
 
 mod search;
 
@@ -11,39 +12,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::search::{Certain, Search, Stuck};
 use crate::{Verdict, Violation};
 
-/// What a key holds: nothing, or a value. A value is written once in a history.
+/// The state of the register: a value, or `None` if the key is absent. Each value may be written
+/// only once per history.
 pub type Content = Option<u64>;
 
-/// What an operation does.
+/// An operation on the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// It looks.
+    /// Reads the register.
     Read,
-    /// It writes this value.
+    /// Writes the given value.
     Put(u64),
-    /// It removes what is there.
+    /// Deletes the key.
     Delete,
-    /// It writes `new`, if `expected` is there.
+    /// A compare-and-swap, which writes `new` if the register holds `expected`.
     Swap {
-        /// What has to be there.
+        /// The state that the register must be in.
         expected: Content,
-        /// What is there afterwards.
+        /// The value to write.
         new: u64,
     },
 }
 
-/// What an answer says of the content before the operation.
+/// What a response reveals about the register's state just before the operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
-    /// Nothing.
+    /// The response reveals nothing.
     Nothing,
-    /// This was there.
+    /// The register was in this state.
     Was(Content),
-    /// This was not there.
+    /// The register was not in this state.
     WasNot(Content),
 }
 
-/// Names an operation of a history.
+/// A handle to an operation in a [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Operation(usize);
 
@@ -61,48 +63,49 @@ struct Entry {
     state: State,
 }
 
-/// The operations on one key, which was empty before them.
+/// A history of operations on one key, which is initially absent.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     entries: Vec<Entry>,
 }
 
 impl History {
-    /// An operation begins.
+    /// Records the invocation of an operation at time `begin`.
     pub fn begin(&mut self, action: Action, begin: u64) -> Operation {
         self.entries.push(Entry { action, begin, state: State::Open });
         Operation(self.entries.len() - 1)
     }
 
-    /// It was answered at `end`; the answer says what was there before.
+    /// Records that `operation` completed at time `end`, having observed `seen`.
     pub fn answered(&mut self, operation: Operation, end: u64, seen: Seen) {
         self.entries[operation.0].state = State::Answered { end, seen };
     }
 
-    /// It was refused for certain: it has not happened and never will.
+    /// Records that `operation` definitely failed, so it has not taken effect and never will.
     pub fn refused(&mut self, operation: Operation) {
         self.entries[operation.0].state = State::Refused;
     }
 
-    /// How many operations began.
+    /// Returns the number of operations in the history.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether none began.
+    /// Returns true if the history has no operations.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// How many were never answered.
+    /// Returns the number of indeterminate operations, which never received a response.
     pub fn open(&self) -> usize {
         self.entries.iter().filter(|entry| matches!(entry.state, State::Open)).count()
     }
 
-    /// Whether the answers have an explanation.
+    /// Checks that the history is linearizable.
     ///
     /// # Errors
-    /// They have none. The error names the first answer at which that is certain.
+    /// Returns a [`Violation`] that identifies the first response that cannot be linearized. Also
+    /// returns one if a read saw an impossible value, or if the search exceeds its state limit.
     pub fn check(&self) -> Verdict {
         let first_seen = self.first_seen()?;
         let has_not = self
@@ -110,7 +113,7 @@ impl History {
             .iter()
             .any(|entry| matches!(entry.state, State::Answered { seen: Seen::WasNot(_), .. }));
         let mut certain: BTreeMap<usize, Certain> = BTreeMap::new();
-        // What happens next: a beginning, or the end of what is certain.
+        // The invocation and completion events, as `(time, is_completion, operation)`.
         let mut moments: Vec<(u64, bool, usize)> = Vec::new();
         for (number, entry) in self.entries.iter().enumerate() {
             let Entry { action, begin, state } = *entry;
@@ -118,9 +121,10 @@ impl History {
                 (State::Refused, _) => continue,
                 (State::Answered { end, seen }, _) => (end, seen),
                 (State::Open, Some(value)) => match first_seen.get(&value) {
-                    // A swap that took place has seen what it expected.
+                    // An indeterminate swap whose value was observed must have found its expected
+                    // state.
                     Some(end) => (*end, succeeded(action)),
-                    // With answers that say what was not there, it may be what was.
+                    // Even an unobserved write may be needed to explain a `WasNot` response.
                     None if has_not => (u64::MAX, Seen::Nothing),
                     None => continue,
                 },
@@ -140,20 +144,23 @@ impl History {
                 self.unexplained(answer.number, answer.moment, &held)
             }
             Stuck::TooMany { worlds, answer } => {
-                let details = format!("{worlds} explanations until moment {}", answer.moment);
-                Violation::new("a history can be judged", details)
+                let details = format!("gave up after {worlds} search states at time {}", answer.moment);
+                Violation::new("the history can be checked within the search limit", details)
             }
         })
     }
 
-    /// Whether every acknowledged write is there, or was overwritten, when `last` is there after all operations.
+    /// Checks that no acknowledged write was lost, given that the register holds `last` after all
+    /// operations.
     ///
-    /// Weaker than [`History::check`] with a read at the end, but its answer has one meaning: a loss.
+    /// This is weaker than [`History::check`] with a final read, but a failure always means data
+    /// loss.
     ///
     /// # Errors
-    /// A write was acknowledged that began after the one that wrote `last` was over.
+    /// Returns a [`Violation`] if an acknowledged write began after the write of `last` had
+    /// completed.
     pub fn check_lost(&self, last: Content) -> Verdict {
-        // When the content came to be at the latest; the key was empty at the beginning.
+        // The latest time at which `last` can have been written. The key is absent at time 0.
         let mut latest = if last.is_none() { Some(0) } else { None };
         for entry in &self.entries {
             let makes_it = match last {
@@ -169,7 +176,7 @@ impl History {
                 latest = latest.max(Some(end));
             }
         }
-        // What nobody wrote is no loss; `check` names it.
+        // A value that was never written is not a lost write. `check` reports that case.
         let Some(latest) = latest else { return Ok(()) };
         let lost = self.entries.iter().find(|entry| {
             let State::Answered { seen, .. } = entry.state else { return false };
@@ -183,19 +190,19 @@ impl History {
         match lost {
             None => Ok(()),
             Some(entry) => {
-                let details = format!("{last:?} is there, was there by {latest}; lost: {entry:?}");
+                let details = format!("final value {last:?} was written by time {latest}, so this later write was lost: {entry:?}");
                 Err(Violation::new("no acknowledged write is lost", details))
             }
         }
     }
 
-    /// The earliest end of an operation that saw each value.
+    /// Maps each observed value to the earliest completion time of an operation that observed it.
     fn first_seen(&self) -> Result<BTreeMap<u64, u64>, Violation> {
         let mut writers: BTreeMap<u64, &Entry> = BTreeMap::new();
         for entry in &self.entries {
             if let Some(value) = written(entry.action) {
                 let before = writers.insert(value, entry);
-                assert!(before.is_none(), "value {value} is written once");
+                assert!(before.is_none(), "value {value} was written more than once");
             }
         }
         let mut seen_at: BTreeMap<u64, u64> = BTreeMap::new();
@@ -204,12 +211,12 @@ impl History {
                 continue;
             };
             let (property, why) = match writers.get(&value) {
-                None => ("reads give written values", "never written".to_owned()),
+                None => ("reads return written values", "it was never written".to_owned()),
                 Some(Entry { state: State::Refused, action, .. }) => {
-                    ("what was refused for certain never happens", format!("refused: {action:?}"))
+                    ("rejected writes never take effect", format!("its write was rejected: {action:?}"))
                 }
                 Some(Entry { begin, .. }) if end < *begin => {
-                    ("reads give written values", format!("written from {begin} on"))
+                    ("reads return written values", format!("its write was not invoked until {begin}"))
                 }
                 Some(_) => {
                     let first = seen_at.entry(value).or_insert(end);
@@ -217,10 +224,11 @@ impl History {
                     continue;
                 }
             };
-            let details = format!("value {value} was seen at {end} by {:?}; {why}", entry.action);
+            let details = format!("value {value} was observed at {end} by {:?}, but {why}", entry.action);
             return Err(Violation::new(property, details));
         }
-        // A swap without answer whose value was seen has itself seen what it expected.
+        // If the value of an indeterminate swap was observed, the swap succeeded and so observed
+        // its expected value too.
         let mut left: Vec<u64> = seen_at.keys().copied().collect();
         while let Some(value) = left.pop() {
             let Entry { action, state: State::Open, .. } = writers[&value] else { continue };
@@ -250,8 +258,7 @@ impl History {
             .collect();
         let last = &near[near.len().saturating_sub(12)..];
         let details = format!(
-            "no order explains {entry:?}, answered at {moment}; before it the key held one of {held:?}; what overlaps: \
-             {last:?}"
+            "cannot linearize {entry:?}, completed at {moment}; possible prior states: {held:?}; concurrent operations: {last:?}"
         );
         Violation::new("linearizability", details)
     }

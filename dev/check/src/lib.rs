@@ -1,8 +1,8 @@
-//! Judges of what clients saw.
+//! Jepsen-style consistency checkers for client histories.
 //!
-//! A judge is told operations: when each began, when it was answered, and what the answer said. It knows neither a
-//! network nor a clock, so that the simulator and the chaos of real processes ask the same one. Each has tests that
-//! plant what it must find.
+//! A checker takes a history of operations, each with its invocation time, its completion time and
+//! its result. Checkers do not depend on a network or a clock, so the simulator and the chaos tests
+//! on real processes share them. Each checker has tests that plant the anomalies it must detect.
 #![forbid(unsafe_code)]
 
 pub mod append;
@@ -11,17 +11,17 @@ pub mod transactions;
 
 use std::fmt;
 
-/// A property that did not hold.
+/// A violation of a consistency property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The property.
+    /// The name of the violated property.
     pub property: &'static str,
-    /// What happened, with the values.
+    /// A description of the violation, including the values involved.
     pub details: String,
 }
 
 impl Violation {
-    /// `property` did not hold, because of `details`.
+    /// Creates a violation of `property`.
     pub fn new(property: &'static str, details: impl Into<String>) -> Violation {
         Violation { property, details: details.into() }
     }
@@ -35,5 +35,5 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// What a judge says.
+/// The result of a checker.
 pub type Verdict = Result<(), Violation>;

@@ -1,33 +1,38 @@
-//! Snapshot isolation: every transaction read one moment, took effect as a whole at another, and none was lost.
+//! A snapshot isolation checker for read-modify-write transactions with known timestamps. It checks
+//! that every transaction reads one snapshot, commits atomically and is not lost.
 //!
-//! Nobody has to be asked what was committed. A transaction changes only keys whose content it has read, and a content
-//! says who wrote it. So what a key holds in the end names its writer, the writer names what it replaced, and so on back
-//! to the beginning: that is the order of all changes of the key. What was acknowledged and is not in it is lost; of two
-//! transactions that replaced the same content one is. What was never answered happened if it is in the order of all of its
-//! keys.
+//! The checker needs no access to the store's internals. A transaction writes only keys that it has
+//! read, and every value identifies its writer. A key's final value therefore identifies its last
+//! writer, which identifies the value that it replaced, and so on back to the initial state. This
+//! chain is the key's version order.
 //!
-//! Between the changes lie the reads, each at its timestamp. Together they say when a transaction can have committed; one
-//! for which no moment is left, or not the one that it was told, shows that somebody saw something else than his snapshot.
+//! An acknowledged write that is missing from the version order is lost. If two transactions
+//! replaced the same version, one of them is lost. An indeterminate transaction committed if it
+//! appears in the version order of all its keys.
+//!
+//! Reads are placed between the versions by their timestamps, which bounds each transaction's
+//! commit timestamp. If the bounds are empty or exclude the acknowledged commit timestamp, some
+//! read did not see its snapshot.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
 use crate::Violation;
 
-/// Names a key.
+/// Identifies a key.
 pub type Key = u32;
 
-/// Names a transaction, and with it what it wrote.
+/// Identifies a transaction, and also the values that it wrote.
 pub type Writer = u64;
 
-/// Who wrote what was there before the first transaction, which is nothing.
+/// The pseudo-writer of the initial state, in which every key is absent.
 pub const NOBODY: Writer = 0;
 
-/// How many transactions of a circle are named.
+/// The maximum number of transactions that a cycle report lists.
 const NAMED_MAX: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Its commit was not sent, or not answered.
+    /// The outcome is unknown, because the commit was not sent or received no response.
     Open,
     Committed(u64),
     Aborted,
@@ -37,7 +42,7 @@ enum State {
 struct Entry {
     start_ts: u64,
     state: State,
-    /// Its changes are those from here to those of the next one that was sent.
+    /// The index of the transaction's first write in `changes`. Its `count` writes are contiguous.
     first: usize,
     count: usize,
 }
@@ -48,7 +53,7 @@ impl Entry {
     }
 }
 
-/// The timestamps of the reads that saw a content.
+/// The lowest and highest timestamps of the reads that observed a version.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     first: u64,
@@ -74,69 +79,70 @@ struct Change {
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "key {} over {}", self.key, self.replaced)?;
+        write!(f, "key {} replacing writer {}", self.key, self.replaced)?;
         match self.seen {
             Seen { first: u64::MAX, .. } => Ok(()),
-            Seen { first, last } => write!(f, " (seen at {first} to {last})"),
+            Seen { first, last } => write!(f, " (read at timestamps {first} to {last})"),
         }
     }
 }
 
-/// All transactions of a history, on keys that were empty before them.
+/// A history of transactions. All keys are initially absent.
 #[derive(Clone, Debug, Default)]
 pub struct Transactions {
     entries: Vec<Entry>,
     changes: Vec<Change>,
-    /// Who saw keys before they were written.
+    /// For each key, the reads that found it absent.
     empty: BTreeMap<Key, Seen>,
     newest_commit: u64,
-    /// What showed at once.
+    /// The violations that were detected while the history was being recorded.
     anomalies: Vec<Violation>,
 }
 
-/// What the judge says.
+/// The result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// Transactions that were committed, and of which something is gone.
+    /// Committed transactions that lost at least one write.
     pub lost: Vec<Violation>,
-    /// Everything else that snapshot isolation excludes.
+    /// All other violations of snapshot isolation.
     pub anomalies: Vec<Violation>,
 }
 
 impl Transactions {
-    /// The largest timestamp at which a commit was acknowledged so far.
+    /// Returns the highest commit timestamp acknowledged so far.
     pub fn newest_commit(&self) -> u64 {
         self.newest_commit
     }
 
-    /// `ts` was asked for when `newest_commit` was acknowledged: who reads at it must see that.
+    /// Checks a timestamp from the TSO. `ts` was requested after a commit at `newest_commit` had
+    /// been acknowledged, so it must not be lower.
     pub fn timestamp(&mut self, newest_commit: u64, ts: u64) {
         if ts < newest_commit {
-            let details = format!("{ts} was given out after a commit at {newest_commit}");
-            self.report("who begins later sees more", details);
+            let details = format!("timestamp {ts} was allocated after a commit at {newest_commit}");
+            self.report("new timestamps are not below acknowledged commits", details);
         }
     }
 
-    /// A transaction begins.
+    /// Records that a transaction began at `start_ts`, and returns its ID.
     pub fn begin(&mut self, start_ts: u64) -> Writer {
         self.entries.push(Entry { start_ts, state: State::Open, first: 0, count: 0 });
         self.entries.len() as Writer
     }
 
-    /// `key` held what `found` wrote, to a read at `ts`.
+    /// Records that a read of `key` at `ts` returned the value written by `found`.
     pub fn read(&mut self, ts: u64, key: Key, found: Writer) {
         if found == NOBODY {
             self.empty.entry(key).or_insert(Seen::NEVER).at(ts);
         } else if let Some(change) = self.change(found, key) {
             self.changes[change].seen.at(ts);
         } else {
-            let details = format!("key {key} at {ts}: {found} has not written there");
-            self.report("reads give written values", details);
+            let details = format!("read of key {key} at {ts} returned a value from transaction {found}, which never wrote that key");
+            self.report("reads return written values", details);
         }
     }
 
-    /// The commit of a transaction is about to be sent. `changes` are all its keys, each once, with what it has read there,
-    /// and what nobody else may have replaced since.
+    /// Records a transaction's writes just before its commit is sent. `changes` lists each written
+    /// key once, with the writer of the version that the transaction read and is replacing.
     pub fn sent(&mut self, writer: Writer, changes: &[(Key, Writer)]) {
         let first = self.changes.len();
         let change = |(key, replaced): &(Key, Writer)| Change {
@@ -150,28 +156,29 @@ impl Transactions {
         (entry.first, entry.count) = (first, changes.len());
     }
 
-    /// It was committed at `commit_ts`, its client was told.
+    /// Records that the commit of `writer` was acknowledged with timestamp `commit_ts`.
     pub fn committed(&mut self, writer: Writer, commit_ts: u64) {
         self.entry_mut(writer).state = State::Committed(commit_ts);
         self.newest_commit = self.newest_commit.max(commit_ts);
     }
 
-    /// It is not committed and never will be, its client was told.
+    /// Records that `writer` definitely aborted.
     pub fn aborted(&mut self, writer: Writer) {
         self.entry_mut(writer).state = State::Aborted;
     }
 
-    /// Takes note of something that the caller sees: `property` did not hold.
+    /// Records a violation of `property` that the caller detected itself.
     pub fn report(&mut self, property: &'static str, details: String) {
         self.anomalies.push(Violation::new(property, details));
     }
 
-    /// What was wrong by itself so far.
+    /// Returns the violations detected so far, before the final check.
     pub fn reported(&self) -> &[Violation] {
         &self.anomalies
     }
 
-    /// Judges everything, when `last` is what a read at `ts`, after all others, found in every key that was ever written.
+    /// Checks the whole history. `last` is the result of a final read at `ts`, which must follow
+    /// all other operations and cover every key that was ever written.
     pub fn judge(&mut self, ts: u64, last: &BTreeMap<Key, Writer>) -> Judgement {
         for (key, writer) in last {
             self.read(ts, *key, *writer);
@@ -186,12 +193,12 @@ impl Transactions {
         Judgement { lost, anomalies: [self.anomalies.clone(), anomalies].concat() }
     }
 
-    /// The transactions that have changed something, in words.
+    /// Returns a one-line description of each transaction that sent writes.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let sent = self.entries.iter().zip(1..).filter(|(entry, _)| 0 < entry.count);
         sent.map(|(entry, writer): (&Entry, Writer)| {
             let changes = self.in_words(entry.places());
-            format!("{writer} from {}, {:?}: {changes}", entry.start_ts, entry.state)
+            format!("transaction {writer} (start_ts {}, {:?}): {changes}", entry.start_ts, entry.state)
         })
     }
 
@@ -208,18 +215,18 @@ impl Transactions {
         &mut self.entries[writer as usize - 1]
     }
 
-    /// The place of what `writer` did to `key`.
+    /// Returns the index in `changes` of the write of `writer` to `key`.
     fn change(&self, writer: Writer, key: Key) -> Option<usize> {
         self.entry(writer)?.places().find(|place| self.changes[*place].key == key)
     }
 }
 
-/// The orders of the changes of all keys.
+/// The version orders of all keys, reconstructed from their final values.
 struct Orders<'a> {
     all: &'a Transactions,
-    /// Which changes are in them,
+    /// For each write, whether it is part of its key's version order.
     is_kept: Vec<bool>,
-    /// and which came next.
+    /// For each write, the index of the write that replaced it.
     next: Vec<Option<usize>>,
     lost: Vec<Violation>,
     anomalies: Vec<Violation>,
@@ -241,16 +248,18 @@ impl<'a> Orders<'a> {
         self.anomalies.push(Violation::new(property, details));
     }
 
-    /// Goes back from what `key` holds in the end to the beginning.
+    /// Reconstructs the version order of `key` by following replaced versions back from its final
+    /// writer.
     fn follow(&mut self, key: Key, last: Writer) {
         let mut next = None;
         let mut writer = last;
         while writer != NOBODY {
-            // What was never written was reported by the read that found it.
+            // A version that was never written has already been reported by the read that observed
+            // it.
             let Some(place) = self.all.change(writer, key) else { return };
             if std::mem::replace(&mut self.is_kept[place], true) {
-                let details = format!("key {key}: {writer} replaced what came after it");
-                return self.anomaly("transactions have an order", details);
+                let details = format!("key {key}: transaction {writer} replaced a version that follows its own");
+                return self.anomaly("transaction dependencies are acyclic", details);
             }
             self.next[place] = next;
             next = Some(place);
@@ -258,7 +267,8 @@ impl<'a> Orders<'a> {
         }
     }
 
-    /// Every transaction is there as its client was told, and as a whole.
+    /// Checks that every transaction is atomic, and that its effects match the outcome reported to
+    /// its client.
     fn judge_transactions(&mut self) {
         for (entry, writer) in self.all.entries.iter().zip(1..) {
             let places = entry.places();
@@ -266,23 +276,23 @@ impl<'a> Orders<'a> {
             let was_seen =
                 places.clone().any(|place| self.all.changes[place].seen.first != u64::MAX);
             let gone = places.clone().find(|place| !self.is_kept[*place]);
-            let what = |state: &str| format!("{writer} {state}: {}", self.all.in_words(places));
+            let what = |state: &str| format!("transaction {writer} {state}: {}", self.all.in_words(places));
             match entry.state {
                 State::Aborted if 0 < kept || was_seen => {
-                    let details = what("was rolled back, and is there");
-                    self.anomaly("what was rolled back never happens", details);
+                    let details = what("was rolled back, but its writes are visible");
+                    self.anomaly("rolled-back transactions never take effect", details);
                 }
                 State::Aborted => {}
                 State::Committed(at) if gone.is_some() => {
-                    let details = what(&format!("was committed at {at}, and something is gone"));
+                    let details = what(&format!("committed at {at}, but some of its writes are missing"));
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
                 State::Open if gone.is_some() && 0 < kept => {
-                    let details = what("took effect in part");
+                    let details = what("was only partially applied");
                     self.anomaly("a transaction is atomic", details);
                 }
                 State::Open if gone.is_some() && was_seen => {
-                    let details = what("was seen, and is gone");
+                    let details = what("was observed, but its writes are missing");
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
                 State::Committed(_) | State::Open => {}
@@ -290,12 +300,14 @@ impl<'a> Orders<'a> {
         }
     }
 
-    /// There is a moment for every commit: after all that came before it and all reads that did not see it, and not after
-    /// those that did.
+    /// Checks that every committed transaction has a valid commit timestamp. The timestamp must be
+    /// above the versions it replaced and all reads that missed it, and at or below all reads that
+    /// saw it.
     fn judge_moments(&mut self) {
         let all = self.all;
         let count = all.entries.len();
-        // How many changes before its own ones are not judged yet, and the earliest moment that they leave.
+        // Visit transactions in topological order. Track each one's number of unvisited
+        // predecessors and its earliest possible commit timestamp.
         let mut left = vec![0_u32; count];
         let mut earliest: Vec<u64> = all.entries.iter().map(|entry| entry.start_ts + 1).collect();
         let mut is_there = vec![false; count];
@@ -322,13 +334,13 @@ impl<'a> Orders<'a> {
             };
             if moment < earliest[writer] || latest < moment {
                 let details = format!(
-                    "{} ({:?}) can't have committed before {} nor after {latest}: {}",
+                    "transaction {} ({:?}) must have committed at or after {} and at or before {latest}: {}",
                     writer + 1,
                     entry.state,
                     earliest[writer],
                     all.in_words(places.clone())
                 );
-                self.anomaly("a read sees its snapshot", details);
+                self.anomaly("reads see a consistent snapshot", details);
             }
             for place in places {
                 let Some(next) = self.next[place] else { continue };
@@ -344,8 +356,8 @@ impl<'a> Orders<'a> {
         let circle: Vec<usize> = (1..=count).filter(|writer| is_there[writer - 1]).collect();
         if !circle.is_empty() {
             let some = &circle[..circle.len().min(NAMED_MAX)];
-            let details = format!("{} are in a circle or behind it: {some:?}", circle.len());
-            self.anomaly("transactions have an order", details);
+            let details = format!("{} transactions are in a dependency cycle or depend on one: {some:?}", circle.len());
+            self.anomaly("transaction dependencies are acyclic", details);
         }
     }
 }

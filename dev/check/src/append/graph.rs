@@ -1,40 +1,41 @@
-//! The graph of who came before whom, and the circles in it that no snapshots explain.
+//! The transaction dependency graph, and detection of the cycles that snapshot isolation forbids.
 
 use crate::{Verdict, Violation};
 
-/// Why one transaction comes before another.
+/// The kind of dependency between two transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Edge {
     WriteWrite,
     WriteRead,
     ReadWrite,
-    /// It was answered before the other one began.
+    /// A real-time dependency: the first transaction completed before the second one began.
     Time,
 }
 
-/// The first nodes are transactions. The others stand for moments, so that "before" takes as many edges as there are
-/// transactions and not their square.
+/// A dependency graph. The first `transactions` nodes are transactions. The remaining nodes are
+/// points in time, which keep the number of real-time edges linear rather than quadratic.
 #[derive(Debug)]
 pub(super) struct Graph {
     transactions: usize,
     edges: Vec<Vec<(usize, Edge)>>,
 }
 
-/// The anomalies, each with the edges that it is made of.
+/// The properties to check in order, each with the edge kinds that a violating cycle may contain.
 const NAMES: [(&str, &[Edge]); 4] = [
-    ("G0: writes have one order", &[Edge::WriteWrite]),
-    ("G1c: information flows one way", &[Edge::WriteWrite, Edge::WriteRead]),
+    ("G0: no write cycles", &[Edge::WriteWrite]),
+    ("G1c: no cyclic information flow", &[Edge::WriteWrite, Edge::WriteRead]),
     (G_SINGLE, &[Edge::WriteWrite, Edge::WriteRead, Edge::ReadWrite]),
     (
-        "who begins after a commit sees it",
+        "transactions see commits that completed before they began",
         &[Edge::WriteWrite, Edge::WriteRead, Edge::ReadWrite, Edge::Time],
     ),
 ];
 
-const G_SINGLE: &str = "G-single: a transaction reads one moment";
-const LONG_FORK: &str = "long fork: readers agree about who was first";
+const G_SINGLE: &str = "G-single: no read skew";
+const LONG_FORK: &str = "long fork: readers agree on the order of writes";
 
-/// A node on a walk, and whether the walk reached it over an `rw` edge. Two `rw` edges may not follow each other.
+/// A node in the search, and whether it was reached through an `rw` edge. The search never follows
+/// two `rw` edges in a row.
 type Visit = (usize, bool);
 
 impl Graph {
@@ -42,14 +43,15 @@ impl Graph {
         Graph { transactions, edges: vec![Vec::new(); transactions] }
     }
 
-    /// One transaction comes before another. That it comes before itself says nothing.
+    /// Adds a dependency edge. Self-edges are ignored.
     pub(super) fn add(&mut self, from: usize, to: usize, edge: Edge) {
         if from != to {
             self.edges[from].push((to, edge));
         }
     }
 
-    /// When each transaction began, and when it was answered, if it was.
+    /// Adds the real-time edges. `times` has each transaction's invocation time and, if it
+    /// committed, its completion time.
     pub(super) fn add_times(&mut self, times: &[(u64, Option<u64>)]) {
         let mut ends: Vec<(u64, usize)> =
             times.iter().enumerate().filter_map(|(node, (_, end))| Some(((*end)?, node))).collect();
@@ -70,7 +72,8 @@ impl Graph {
         }
     }
 
-    /// Whether there is no circle but those of write skew.
+    /// Checks that the graph has no cycles other than write skew. `show` formats a transaction for
+    /// the report.
     pub(super) fn check(&self, show: impl Fn(usize) -> String) -> Verdict {
         for (name, kinds) in NAMES {
             if let Some(circle) = self.circle(kinds) {
@@ -85,7 +88,7 @@ impl Graph {
         Ok(())
     }
 
-    /// Whether some circle has one `rw`, and information flows along the rest of it.
+    /// Returns true if some cycle has exactly one `rw` edge and otherwise only `ww` and `wr` edges.
     fn has_single(&self) -> bool {
         let flows = |edge: Edge| matches!(edge, Edge::WriteWrite | Edge::WriteRead);
         let reaches = |from: usize, to: usize| {
@@ -103,7 +106,8 @@ impl Graph {
         })
     }
 
-    /// A circle of edges of these kinds in which no two `rw` follow each other: its nodes, each with the edge that leaves it.
+    /// Finds a cycle that uses only the given edge kinds and has no two consecutive `rw` edges.
+    /// Returns its nodes, each with its outgoing edge.
     fn circle(&self, kinds: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         #[derive(Clone, Copy, PartialEq, Eq)]
         enum Seen {
@@ -116,7 +120,7 @@ impl Graph {
             if seen[start][0] != Seen::Never {
                 continue;
             }
-            // Each place on the way, with the number of the edge that is tried next.
+            // The DFS stack. Each entry has the index of the next edge to try.
             let mut way: Vec<(Visit, usize)> = vec![((start, false), 0)];
             seen[start][0] = Seen::OnTheWay;
             while let Some(((node, after_rw), tried)) = way.last_mut() {

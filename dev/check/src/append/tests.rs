@@ -1,8 +1,10 @@
-//! Tests of the judge: each plants an anomaly, or something that only looks like one.
+//! Tests for the list-append checker. Each test builds a history that has an anomaly, or a valid
+//! history that resembles one.
 
 use super::*;
 
-/// A transaction of a test: when it began and ended (0: never answered), what it has read, what it has appended.
+/// A test transaction: its invocation and completion times, its reads and its appends. A completion
+/// time of 0 marks it as indeterminate.
 struct Line {
     times: (u64, u64),
     reads: &'static [(u64, &'static [u64])],
@@ -41,7 +43,7 @@ fn what_happens_one_after_the_other_is_explained() {
         line((3, 0), &[(1, &[10])], &[(1, 11), (1, 12)]),
         line((5, 6), &[(1, &[10, 11, 12]), (2, &[])], &[(2, 20)]),
         line((7, 8), &[(1, &[10, 11, 12]), (2, &[20])], &[]),
-        // Never answered, and it never happened.
+        // An indeterminate transaction that never took effect.
         line((9, 0), &[], &[(2, 21)]),
     ];
     history(&good).check().unwrap();
@@ -103,7 +105,7 @@ fn a_reader_who_sees_half_of_a_commit_is_g_single() {
 
 #[test]
 fn an_update_that_is_lost_is_found() {
-    // Both saw an empty list and appended to it.
+    // Both transactions read an empty list and then appended to it.
     let lines = [
         line((1, 10), &[(1, &[])], &[(1, 10)]),
         line((2, 11), &[(1, &[])], &[(1, 11)]),
@@ -131,7 +133,7 @@ fn who_begins_after_an_answer_sees_what_it_is_about() {
         line((3, 4), &[(1, &[])], &[]),
         line((5, 6), &[(1, &[10])], &[]),
     ];
-    assert_eq!(anomaly(&stale), "who begins after a commit sees it");
+    assert_eq!(anomaly(&stale), "transactions see commits that completed before they began");
     let at_the_same_time = [
         line((1, 4), &[], &[(1, 10)]),
         line((2, 3), &[(1, &[])], &[]),
@@ -149,8 +151,8 @@ fn what_was_acknowledged_and_is_not_there_is_lost() {
 #[test]
 fn lists_that_are_no_lists_are_found() {
     let of = |list| anomaly(&[line((1, 2), &[], &[(1, 10), (1, 11)]), line((3, 4), list, &[])]);
-    assert_eq!(of(&[(1, &[10, 12])]), "lists have appended elements");
-    assert_eq!(of(&[(1, &[10, 11, 10])]), "an element is in a list once");
+    assert_eq!(of(&[(1, &[10, 12])]), "reads return only appended elements");
+    assert_eq!(of(&[(1, &[10, 11, 10])]), "lists contain no duplicate elements");
     assert_eq!(of(&[(1, &[10, 11]), (1, &[11, 10])]), "G1b");
     let swapped = [
         line((1, 2), &[], &[(1, 10)]),
@@ -158,11 +160,11 @@ fn lists_that_are_no_lists_are_found() {
         line((5, 6), &[(1, &[10, 11])], &[]),
         line((7, 8), &[(1, &[11, 10])], &[]),
     ];
-    assert_eq!(anomaly(&swapped), "lists only grow at their ends");
+    assert_eq!(anomaly(&swapped), "reads of a list are prefixes of one another");
 }
 
-/// Snapshots of a real order, in which nobody writes over what it has not seen, are always explained; and what one reader
-/// misses of them never is.
+/// Generates random histories that satisfy snapshot isolation, which must pass. Then adds a stale
+/// read to each history, which must fail.
 #[test]
 fn histories_of_a_real_order_are_explained_and_their_damage_is_found() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -175,7 +177,7 @@ fn histories_of_a_real_order_are_explained_and_their_damage_is_found() {
     for _ in 0..300 {
         let mut lists: Vec<Vec<u64>> = vec![Vec::new(); 3];
         let mut history = History::default();
-        // What each moment looked like, for those who read a while ago.
+        // The state after each step, for transactions that read an older snapshot.
         let mut past = vec![lists.clone()];
         for number in 0..40 {
             let at = past.len() - 1 - below(3.min(past.len() as u64)) as usize;

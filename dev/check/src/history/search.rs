@@ -1,28 +1,37 @@
-//! The search for an order that explains every answer.
+//! Searches for a linearization of a register history.
 //!
-//! It walks along the answers in the order of time. When an operation is answered it must have happened, so the
-//! search tries what may have happened before it, and it, one after the other and whoever was answered first before the
-//! others; where nothing is left to try it goes back (Wing and Gong, "Testing and Verifying Concurrent Objects", 1993;
-//! Lowe, "Testing for linearizability", 2017). A *world* is what it knows on its way: what the key holds, and which of
-//! the operations under way have already happened. No world is entered twice. No way leads to the end: the answers have
-//! no explanation. The cost is linear in the length of the history where the answers come in about the order in which
-//! things happened, and at worst the number of worlds.
+//! This is a backtracking search in the style of Wing and Gong ("Testing and Verifying Concurrent
+//! Objects", 1993) and Lowe ("Testing for linearizability", 2017). It processes completions in time
+//! order. An operation must be linearized by the time it completes, so at each completion the
+//! search tries the pending operations, in order of their completion times. It backtracks when no
+//! candidate remains.
 //!
-//! A value is written once, so that a world in which it is gone before everybody saw it who says so is none.
+//! A *configuration* consists of the register's state and the set of pending operations that are
+//! already linearized. The search visits no configuration twice. If no path reaches the end of the
+//! history, the history is not linearizable. The cost is linear in the length of the history if
+//! operations complete in roughly their linearization order. In the worst case, it is proportional
+//! to the number of configurations.
 //!
-//! What was never answered may have happened at any time from its beginning on, or never. That would keep worlds apart
-//! for ever; three facts avoid it. Values are written once: who sees one says that its write has happened. A write whose
-//! value nobody saw explains nothing, and is left out. Deletions without answer are all alike: a world counts how many
-//! of them it has used, and a world is entered again only with fewer of them used.
+//! Each value is written only once. The search therefore prunes configurations that overwrite a
+//! value before all of its observers are linearized.
+//!
+//! An indeterminate operation may take effect at any time after its invocation, or never. Keeping
+//! such operations pending forever would multiply the configurations. Three rules avoid that:
+//!
+//! - Values are unique, so observing a value proves that its write took effect.
+//! - A write whose value was never observed explains nothing, and is normally dropped.
+//! - Indeterminate deletes are interchangeable, so the search only counts how many it has used. It
+//!   revisits a configuration only if it has used fewer of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, Content, Seen};
 
-/// When the search has entered more worlds than one for each answer and so many, the history is not judged.
+/// The search gives up after visiting this many configurations, plus one per completion.
 const WORLDS_MAX: usize = 2_000_000;
 
-/// An operation that has certainly happened before `end`.
+/// An operation to linearize before time `end`. An `end` of `u64::MAX` means that it may never take
+/// effect.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Certain {
     pub(super) action: Action,
@@ -30,11 +39,11 @@ pub(super) struct Certain {
     pub(super) end: u64,
 }
 
-/// One explanation of everything so far, as far as what comes can tell it from others.
+/// The part of a partial linearization that affects the rest of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct World {
     content: Content,
-    /// Operations under way that have happened already, in order.
+    /// The pending operations that are already linearized, sorted by index.
     happened: Vec<usize>,
 }
 
@@ -50,46 +59,51 @@ impl World {
     }
 }
 
-/// An answer that must be explained.
+/// A completion event, by which its operation must be linearized.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) moment: u64,
-    /// Who was answered.
+    /// The index of the operation that completed.
     pub(super) number: usize,
-    /// Who had begun and not ended, and it, in the order of their ends. Deletions without answer are only counted.
+    /// The operations pending at this time, including this one, ordered by completion time.
+    /// Indeterminate deletes are counted in `deletes` instead.
     under_way: Vec<usize>,
-    /// Deletions without answer that had begun.
+    /// The number of indeterminate deletes invoked so far.
     deletes: u32,
 }
 
-/// Why a search has no explanation.
+/// The reason why the search found no linearization.
 pub(super) enum Stuck<'a> {
-    /// There is none of this answer, whatever the key held before it.
+    /// No linearization gets past this completion. `held` has the register states with which the
+    /// search reached it.
     Unexplained { answer: &'a Answer, held: BTreeSet<Content> },
-    /// The search has not come to an end.
+    /// The search exceeded its configuration limit.
     TooMany { worlds: usize, answer: &'a Answer },
 }
 
-/// A frame of the depth-first search: a state in which one response still needs an explanation.
+/// A frame of the depth-first search: a configuration at a completion whose operation is not
+/// linearized yet.
 struct Frame {
     answer: usize,
     world: World,
-    /// Deletions without answer that have been used.
+    /// The number of indeterminate deletes linearized so far.
     used: u32,
-    /// What is tried next: one of those under way, or after them a deletion without answer.
+    /// The next candidate to try. This is an index into the pending operations, or one past them
+    /// for an indeterminate delete.
     next: usize,
 }
 
 pub(super) struct Search {
     certain: BTreeMap<usize, Certain>,
-    /// Who sees each value, sooner or later.
+    /// Maps each value to the operations that observed it.
     seers: BTreeMap<u64, Vec<usize>>,
-    /// In the order of time.
+    /// The completion events in time order.
     answers: Vec<Answer>,
 }
 
 impl Search {
-    /// `moments` are beginnings (`false`) and ends of what is certain, in the order of time.
+    /// Prepares a search. `events` has the invocations (`false`) and completions (`true`) of the
+    /// operations in time order.
     pub(super) fn new(certain: BTreeMap<usize, Certain>, moments: &[(u64, bool, usize)]) -> Search {
         let mut seers: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
         for (number, operation) in &certain {
@@ -115,7 +129,7 @@ impl Search {
         Search { certain, seers, answers }
     }
 
-    /// Looks for an order that explains every answer.
+    /// Searches for a linearization that is consistent with every response.
     pub(super) fn run(&self) -> Result<(), Stuck<'_>> {
         let mut known: BTreeMap<(usize, World), u32> = BTreeMap::new();
         let (mut furthest, mut held) = (0, BTreeSet::new());
@@ -155,7 +169,8 @@ impl Search {
         }
     }
 
-    /// Goes on to the next answer that is not explained. Who changes nothing and sees what is there does no harm.
+    /// Advances `frame` to the next completion whose operation is not linearized yet. Read-only
+    /// operations that match the current state are linearized eagerly, which is always safe.
     fn settle(&self, place: &mut Frame) {
         while let Some(answer) = self.answers.get(place.answer) {
             for other in &answer.under_way {
@@ -170,7 +185,8 @@ impl Search {
         }
     }
 
-    /// What follows from the next thing that may happen; nothing if all has been tried.
+    /// Linearizes the next untried candidate and returns the resulting frame, or `None` if no
+    /// candidates remain.
     fn step(&self, place: &mut Frame) -> Option<Frame> {
         let Answer { under_way, deletes, moment, .. } = &self.answers[place.answer];
         let Frame { answer, world, used, next } = place;
@@ -197,8 +213,8 @@ impl Search {
         Some(Frame { answer: *answer, world, used: *used + 1, next: 0 })
     }
 
-    /// Whether what the key holds may be replaced by operation `by`: a value never comes back, so that everybody who
-    /// sees it must have seen it by then.
+    /// Returns true if operation `by` may overwrite the register's value. A value is never written
+    /// again, so all of its other observers must already be linearized.
     fn may_go(&self, world: &World, by: usize, moment: u64) -> bool {
         let seers = world.content.and_then(|value| self.seers.get(&value));
         seers.is_none_or(|seers| {
@@ -209,7 +225,8 @@ impl Search {
     }
 }
 
-/// Whether it changes nothing wherever its answer is true: a read, a swap that failed, a deletion of what was not there.
+/// Returns true if the operation's response shows that it changed nothing. This covers reads,
+/// failed swaps and deletes of an absent key.
 fn looks(operation: Certain) -> bool {
     match (operation.action, operation.seen) {
         (Action::Read, _) => true,

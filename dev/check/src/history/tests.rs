@@ -1,11 +1,12 @@
-//! Tests of the judge: small histories whose verdict is known.
+//! Tests for the linearizability checker, mostly on small histories with a known verdict.
 
 use super::{
     search::{effect, fits},
     *,
 };
 
-/// A history from lines: action, beginning, end (0: never answered), what was seen.
+/// Builds a history from `(action, invocation time, completion time, observation)` tuples. A
+/// completion time of 0 marks an indeterminate operation.
 fn history(lines: &[(Action, u64, u64, Seen)]) -> History {
     let mut history = History::default();
     for &(action, begin, end, seen) in lines {
@@ -94,14 +95,14 @@ fn a_refused_write_that_shows_up_is_found() {
     let read = history.begin(Action::Read, 2);
     history.answered(read, 3, was(Some(1)));
     let property = history.check().unwrap_err().property;
-    assert_eq!(property, "what was refused for certain never happens");
+    assert_eq!(property, "rejected writes never take effect");
 }
 
 #[test]
 fn an_invented_value_and_one_from_the_future_are_found() {
-    assert_eq!(property(&[(Action::Read, 1, 2, was(Some(9)))]), "reads give written values");
+    assert_eq!(property(&[(Action::Read, 1, 2, was(Some(9)))]), "reads return written values");
     let early = [(Action::Read, 1, 2, was(Some(1))), (Action::Put(1), 3, 4, NOTHING)];
-    assert_eq!(property(&early), "reads give written values");
+    assert_eq!(property(&early), "reads return written values");
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn a_failed_swap_that_says_only_that_it_failed_is_explained_or_not() {
     assert_eq!(property(&[fails]), "linearizability");
 }
 
-/// Tries every order of everything.
+/// Checks linearizability by brute force, trying every order of the operations.
 fn by_definition(history: &History) -> bool {
     fn search(left: &mut Vec<Entry>, content: Content) -> bool {
         if left.iter().all(|entry| matches!(entry.state, State::Open)) {
@@ -154,7 +155,7 @@ fn by_definition(history: &History) -> bool {
     search(&mut history.entries.iter().copied().filter(|entry| !refused(entry)).collect(), None)
 }
 
-/// A small generator (xorshift), so that this crate depends on nothing.
+/// A small xorshift random number generator, which keeps this crate free of dependencies.
 struct Numbers(u64);
 
 impl Numbers {
@@ -217,7 +218,7 @@ fn long_histories_cost_little() {
     for value in 1..20_000 {
         let put = history.begin(Action::Put(value), now + 1);
         if value % 50 == 0 {
-            // Never answered, and never seen.
+            // Leave this write indeterminate and unobserved.
             now += 1;
             continue;
         }
@@ -257,7 +258,8 @@ fn forty_that_change_nothing_at_once_cost_little() {
     history.check().unwrap();
 }
 
-/// Rounds of a put, a swap that failed and two deletions, which all begin before the first is answered.
+/// The history has 25 rounds of a put, a failed swap and two deletes. All 100 operations are
+/// invoked before the first one completes.
 #[test]
 fn a_hundred_answers_that_come_late_and_together_cost_little() {
     let mut history = History::default();
@@ -274,7 +276,7 @@ fn a_hundred_answers_that_come_late_and_together_cost_little() {
             late.push((history.begin(action, 1 + late.len() as u64), seen));
         }
     }
-    // In about the order in which it happened.
+    // Complete the operations in roughly their linearization order.
     let count = late.len();
     for at in (0..count - 3).step_by(3) {
         late.swap(at, at + 3);

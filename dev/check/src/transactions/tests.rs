@@ -1,11 +1,11 @@
-//! Small histories in which one thing is wrong, and honest ones.
+//! Tests for the transaction checker, using small histories that are valid or contain one anomaly.
 
 use super::*;
 
 const A: Key = 0;
 const B: Key = 1;
 
-/// A history whose clock is a number: every transaction begins and commits at the next ones.
+/// Builds a test history. A counter supplies the start, commit and read timestamps.
 #[derive(Default)]
 struct Tale {
     all: Transactions,
@@ -19,7 +19,7 @@ impl Tale {
         self.now
     }
 
-    /// Begins, reads `keys`, and sends its changes of them.
+    /// Begins a transaction that reads `keys` and sends a commit that overwrites them.
     fn sent(&mut self, keys: &[Key]) -> Writer {
         let start_ts = self.tick();
         let writer = self.all.begin(start_ts);
@@ -35,12 +35,12 @@ impl Tale {
         self.last.get(&key).copied().unwrap_or(NOBODY)
     }
 
-    /// What `writer` wrote is there.
+    /// Makes the writes of `writer` to `keys` take effect.
     fn happens(&mut self, writer: Writer, keys: &[Key]) {
         self.last.extend(keys.iter().map(|key| (*key, writer)));
     }
 
-    /// Changes `keys`, and is told so.
+    /// Runs a transaction that overwrites `keys` and whose commit is acknowledged.
     fn changes(&mut self, keys: &[Key]) -> Writer {
         let writer = self.sent(keys);
         self.happens(writer, keys);
@@ -49,7 +49,7 @@ impl Tale {
         writer
     }
 
-    /// Looks at `keys` as of now.
+    /// Reads `keys` at a new timestamp.
     fn looks(&mut self, keys: &[Key]) {
         let ts = self.tick();
         for key in keys {
@@ -74,7 +74,8 @@ fn an_honest_history_passes_whatever_was_not_answered() {
     tale.looks(&[A, B]);
     tale.changes(&[A, B]);
     tale.changes(&[A]);
-    // Nobody hears of these three: one happens, one does not, one is rolled back.
+    // None of the next three commits is acknowledged. The first takes effect, the second is rolled
+    // back, and the third never takes effect.
     let happened = tale.sent(&[A, B]);
     tale.tick();
     tale.happens(happened, &[A, B]);
@@ -95,7 +96,7 @@ fn a_commit_that_is_gone_is_lost() {
     tale.changes(&[A]);
     tale.last = before;
     let lines: Vec<String> = tale.all.lines().collect();
-    assert_eq!(lines[1], "2 from 3, Committed(4): key 0 over 1");
+    assert_eq!(lines[1], "transaction 2 (start_ts 3, Committed(4)): key 0 replacing writer 1");
     let judgement = tale.judge();
     assert_eq!(judgement.lost.len(), 1, "{judgement:?}");
 }
@@ -112,7 +113,7 @@ fn of_two_that_replaced_the_same_one_is_lost() {
     }
     let judgement = tale.judge();
     assert_eq!(judgement.lost.len(), 1, "{judgement:?}");
-    assert!(judgement.lost[0].details.starts_with("2 was"), "{judgement:?}");
+    assert!(judgement.lost[0].details.starts_with("transaction 2 committed"), "{judgement:?}");
 }
 
 #[test]
@@ -146,7 +147,7 @@ fn a_rolled_back_transaction_that_happens_is_an_anomaly() {
     let writer = tale.sent(&[A]);
     tale.all.aborted(writer);
     tale.happens(writer, &[A]);
-    finds(&tale.judge().anomalies, "what was rolled back never happens");
+    finds(&tale.judge().anomalies, "rolled-back transactions never take effect");
 }
 
 #[test]
@@ -163,7 +164,7 @@ fn a_read_that_misses_a_commit_or_sees_a_later_one_is_an_anomaly() {
         }
         let judgement = tale.judge();
         assert_eq!(judgement.lost, []);
-        finds(&judgement.anomalies, "a read sees its snapshot");
+        finds(&judgement.anomalies, "reads see a consistent snapshot");
     }
 }
 
@@ -173,7 +174,7 @@ fn a_read_that_misses_the_first_commit_is_an_anomaly() {
     tale.changes(&[A]);
     let late = tale.tick();
     tale.all.read(late, A, NOBODY);
-    finds(&tale.judge().anomalies, "a read sees its snapshot");
+    finds(&tale.judge().anomalies, "reads see a consistent snapshot");
 }
 
 #[test]
@@ -186,26 +187,26 @@ fn a_read_that_sees_half_of_a_commit_is_an_anomaly_though_nobody_answered() {
     let ts = tale.tick();
     tale.all.read(ts, A, open);
     tale.all.read(ts, B, old);
-    finds(&tale.judge().anomalies, "a read sees its snapshot");
+    finds(&tale.judge().anomalies, "reads see a consistent snapshot");
 }
 
 #[test]
 fn transactions_without_an_order_are_an_anomaly() {
     let mut tale = Tale::default();
     tale.changes(&[A, B]);
-    // Each replaced what the other one wrote, on another key.
+    // Each transaction overwrites the other's write on a different key.
     let (one, other) = (tale.all.begin(10), tale.all.begin(10));
     tale.all.sent(one, &[(A, 1), (B, other)]);
     tale.all.sent(other, &[(A, one), (B, 1)]);
     tale.now = 20;
     tale.last = BTreeMap::from([(A, other), (B, one)]);
-    finds(&tale.judge().anomalies, "transactions have an order");
+    finds(&tale.judge().anomalies, "transaction dependencies are acyclic");
 
     let mut tale = Tale::default();
     let writer = tale.all.begin(1);
     tale.all.sent(writer, &[(A, writer)]);
     tale.last = BTreeMap::from([(A, writer)]);
-    finds(&tale.judge().anomalies, "transactions have an order");
+    finds(&tale.judge().anomalies, "transaction dependencies are acyclic");
 }
 
 #[test]
@@ -216,7 +217,7 @@ fn a_timestamp_below_an_earlier_commit_is_an_anomaly() {
     tale.all.timestamp(newest, newest);
     assert_eq!(tale.all.anomalies, []);
     tale.all.timestamp(newest, newest - 1);
-    finds(&tale.judge().anomalies, "who begins later sees more");
+    finds(&tale.judge().anomalies, "new timestamps are not below acknowledged commits");
 }
 
 #[test]
