@@ -1,18 +1,23 @@
-//! When a leader appended its entries. Whoever acknowledges one has heard from the leader since then, as if it had answered a
-//! heartbeat: groups that write need few of them.
+//! Tracks the ticks at which a leader appended its recent entries.
+//!
+//! A follower that acknowledges an entry has heard from the leader since the entry was appended.
+//! The acknowledgement can therefore stand in for a heartbeat response, and a group with steady
+//! writes needs few heartbeats.
 
-/// Ticks that are remembered. An answer that takes longer is worth nothing here; heartbeats go on meanwhile.
+/// The number of ticks with appends to track. Acknowledgements of older entries are ignored here,
+/// and regular heartbeats cover that case.
 const TICKS: usize = 4;
 
-/// The latest ticks in which entries were appended.
+/// The most recent ticks in which the leader appended entries.
 #[derive(Debug, Default)]
 pub(crate) struct Appended {
-    /// The first entry of each and the tick, oldest first; index 0 is none.
+    /// The first index appended in each tick, paired with that tick, oldest first. Index 0 marks an
+    /// unused slot.
     first: [(u64, u64); TICKS],
 }
 
 impl Appended {
-    /// The entry `index` was appended in the tick `now`.
+    /// Records that entry `index` was appended in tick `now`.
     pub(crate) fn note(&mut self, index: u64, now: u64) {
         let (last, tick) = self.first[TICKS - 1];
         if last == 0 || tick < now {
@@ -21,7 +26,9 @@ impl Appended {
         }
     }
 
-    /// Who has the log up to `index` has heard from the leader since this tick had begun, or nobody knows since when.
+    /// Returns the tick in which entry `index` was appended, or `None` if the entry predates the
+    /// tracked ticks. A follower that has the entry has heard from the leader since the start of
+    /// that tick.
     pub(crate) fn heard_since(&self, index: u64) -> Option<u64> {
         let covered = |(first, _): &&(u64, u64)| 0 < *first && *first <= index;
         self.first.iter().rev().find(covered).map(|(_, tick)| *tick)
@@ -42,7 +49,7 @@ mod tests {
         let since: Vec<_> = (4..11).map(|index| appended.heard_since(index)).collect();
         assert_eq!(since, [None, Some(1), Some(1), Some(3), Some(4), Some(4), Some(4)]);
         (10..14).for_each(|index| appended.note(index, index));
-        assert_eq!(appended.heard_since(9), None, "it is too long ago");
+        assert_eq!(appended.heard_since(9), None, "tick should have been evicted");
         assert_eq!(appended.heard_since(12), Some(12));
     }
 }

@@ -1,12 +1,14 @@
-//! What a node does about changes of the members. The rules of what they may be stand in membership.rs.
+//! Proposing and applying conf changes. `membership.rs` defines which changes are valid.
 //!
-//! A leader that is removed goes on leading the others, without a vote of its own, until a quorum of them knows that
-//! its removal is committed. Otherwise, in a group of two, the one that stays would wait for ever for the vote of the
-//! one that has left.
+//! A removed leader keeps leading, without counting itself in the quorum, until a quorum of the
+//! remaining voters knows that the removal is committed. Otherwise, in a group of two, the
+//! remaining node would wait forever for the removed node's vote.
 //!
-//! Nobody hands out its own removal by single step before one who stays is known to know of it, durably: its owner
-//! destroys it then. A follower has heard it from such a one; a leader waits for a quorum of the others, and is a member
-//! until then, with everything that a member can do for those who are behind.
+//! The driver destroys a node when it applies that node's removal. A node therefore holds back its
+//! own removal by a simple (non-joint) change until a remaining member durably knows that the entry
+//! is committed. A follower has that proof once another node has sent it the commit index. A leader
+//! waits for a quorum of the remaining voters. Until then it stays a full member and keeps
+//! replicating to lagging followers.
 
 use types::marks::{mutant, sometimes};
 
@@ -49,18 +51,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok((index, self.term))
     }
 
-    /// Whether the change makes sense from here, and leaves a group that can go on.
+    /// Checks that `change` is valid for the current configuration and leaves at least one voter.
     fn check_change(&self, change: &ConfChange) -> Result<(), &'static str> {
         let next = self.conf.after(change)?;
         if next.voters.is_empty() {
-            return Err("a group keeps a voter");
+            return Err("cannot remove the last voter");
         }
         Ok(())
     }
 
-    /// Makes a change of the members take effect: the owner calls it when it applies the entry, once, in order, and
-    /// stores the answer, the members from there on, with what it has applied. A change that makes no sense changes
-    /// nothing.
+    /// Applies a conf change and returns the resulting configuration. An invalid change is ignored.
+    ///
+    /// The driver must call this exactly once for each conf change entry, in log order. It must
+    /// store the result atomically with its applied index.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> ConfState {
         if let Ok(next) = self.conf.after(change)
             && next != self.conf
@@ -75,7 +78,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn members_changed(&mut self) {
         let (id, last, committed) = (self.config.id, self.log.last_index(), self.log.committed());
         if self.conf.is_joint() {
-            sometimes!("raft: a joint state begins");
+            sometimes!("raft: joint configuration entered");
         }
         let conf = &self.conf;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -99,18 +102,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
         } else if conf.is_voter(id) {
             leader.removed_at = None;
         }
-        // The quorum may be smaller now.
+        // The quorum may have shrunk, which can commit entries and confirm pending reads.
         self.advance_commit();
         self.confirm_rounds();
         self.leave_if_removed();
     }
 
-    /// Leaves a joint state that is to be left by itself, as soon as that may be proposed.
+    /// Proposes leaving the joint configuration if `auto_leave` is set and no conf change is
+    /// pending.
     pub(crate) fn leave_joint_state(&mut self) {
         if !self.conf.auto_leave {
             return;
         }
-        // A leader that may not propose now tries again with the next applied entry and the next check of the quorum.
+        // A rejected proposal is retried after the next applied entry and at the next quorum check.
         if let Role::Leader(leader) = &self.role
             && leader.pending_conf_index <= self.log.applied()
         {
@@ -119,7 +123,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether this entry removes this node by a single step.
+    /// Returns whether `entry` is a simple (non-joint) conf change that removes this node.
     pub(crate) fn removes_this_node(&self, entry: &Entry) -> bool {
         let id = self.config.id;
         let removes = |change: ConfChange| {
@@ -129,7 +133,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         entry.kind == EntryKind::ConfChange && ConfChange::decode(&entry.data).is_ok_and(removes)
     }
 
-    /// Whether those who stay know that the removal of this node at `index` is committed.
+    /// Returns whether the remaining voters know that this node's removal at `index` is committed.
     pub(crate) fn is_removal_known(&self, index: u64) -> bool {
         if index <= self.told_commit || self.is_followed_by_a_change(index) {
             return true;
@@ -143,8 +147,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             })
     }
 
-    /// Whether a change of the members that is committed lies behind the one at `index`: who proposed it had applied that
-    /// one, and so knew it durably. (The owner has added a node again under the id of one that was removed.)
+    /// Returns whether a committed conf change follows the one at `index`. If so, the leader that
+    /// proposed the later change had applied the one at `index`, and so durably knew that it was
+    /// committed. This happens when the driver re-adds a node under the id of a removed one.
     fn is_followed_by_a_change(&self, index: u64) -> bool {
         let end = self.log.agreed() + 1;
         let mut next = index + 1;
@@ -161,8 +166,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         false
     }
 
-    /// A leader that is no voter any more leaves when the others can go on without it, and asks the best of them to
-    /// lead.
+    /// Steps down if this leader is no longer a voter and a quorum knows that the change is
+    /// committed. Tells the most up-to-date voter to campaign immediately.
     pub(crate) fn leave_if_removed(&mut self) {
         let id = self.config.id;
         let Role::Leader(leader) = &self.role else { return };
@@ -174,7 +179,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if !is_known && !is_alone {
             return;
         }
-        sometimes!("raft: a removed leader leaves");
+        sometimes!("raft: removed leader steps down");
         let successor = leader.furthest(|member| self.conf.voters.contains(&member), id);
         if let Some(successor) = successor {
             self.send(successor, MessageBody::TimeoutNow);

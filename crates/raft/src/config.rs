@@ -1,72 +1,88 @@
-//! The settings of one node. The members of the group are no setting: they come from the storage.
+//! Per-node Raft settings. Group membership is not a setting: it is loaded from storage.
 
 use crate::error::Error;
 
-/// How a leader makes sure that it still is the leader before it answers a read.
+/// How a leader confirms its leadership before serving a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
-    /// It asks a quorum, one round of heartbeats for all reads that wait (thesis 6.4).
+    /// The leader confirms its leadership with a quorum. All pending reads share one heartbeat
+    /// round (thesis 6.4).
     Index,
-    /// While a quorum has promised not to vote, it asks nobody (thesis 6.4.1). All members must have this mode and
-    /// `check_quorum`, and the owner delivers all ticks that are due before it asks for a read.
+    /// The leader serves reads locally while a quorum has promised not to vote (thesis 6.4.1). All
+    /// members must use this mode and enable `check_quorum`. The driver must deliver all overdue
+    /// ticks before it requests a read.
     Lease {
-        /// For how many ticks after a round was sent its answers make a lease; less than `election_ticks`.
+        /// The lease duration in ticks, counted from when the heartbeat round was sent. Must be
+        /// less than `election_ticks`.
         ticks: u32,
-        /// By how many percent the clock of one member may run faster than that of another.
+        /// The maximum difference in clock rate between any two members, in percent.
         drift_percent: u32,
     },
 }
 
-/// Settings of a [`Node`](crate::Node). Times are in ticks of the owner.
+/// The settings of a [`Node`](crate::Node). Durations are in ticks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The node's id in its group; not 0.
+    /// The node's id within its group. Must not be 0.
     pub id: u64,
-    /// Without word from a leader for this long, at least, and less than twice this long, a follower campaigns.
+    /// The minimum election timeout. A follower campaigns if it does not hear from a leader for a
+    /// random number of ticks in `election_ticks..2 * election_ticks`.
     pub election_ticks: u32,
-    /// How often a leader says that it is there; less than `election_ticks`.
+    /// The heartbeat interval. Must be less than `election_ticks`.
     pub heartbeat_ticks: u32,
-    /// The last entry that the owner has applied, durably. Entries after it are handed out (again).
+    /// The last index that the driver has durably applied. Committed entries after it are
+    /// delivered, even if they were delivered before a restart.
     pub applied: u64,
-    /// The term in which groups begin, without a leader: who knows no later one has heard no leader.
+    /// The term in which groups are bootstrapped. That term has no leader, so a node that is still
+    /// in it cannot have granted a lease.
     pub first_term: u64,
-    /// The largest cost of the entries of one append; one entry always fits.
+    /// The maximum total [`Entry::cost`](crate::Entry::cost) of one append message. At least one
+    /// entry is always allowed.
     pub max_message_bytes: usize,
-    /// The largest cost of the committed entries of one Ready; one entry always fits.
+    /// The maximum total [`Entry::cost`](crate::Entry::cost) of the committed entries in one Ready.
+    /// At least one entry is always allowed.
     pub max_apply_bytes: usize,
-    /// How many appends may be under way to one follower.
+    /// The maximum number of in-flight appends per follower.
     pub max_inflight_messages: usize,
-    /// How many bytes of entries may be under way to one follower; one append always may.
+    /// The maximum bytes of in-flight entries per follower. At least one append is always allowed.
     pub max_inflight_bytes: usize,
-    /// Proposals are refused while this much of the leader's term is proposed and not yet handed out as committed.
+    /// The maximum bytes that a leader may have proposed in its term but not yet delivered as
+    /// committed. Further proposals are rejected.
     pub max_uncommitted_bytes: usize,
-    /// The largest data of one proposal.
+    /// The maximum payload size of one proposal, in bytes.
     pub max_entry_bytes: usize,
-    /// Whether a node asks if it could win before it raises its term, so that one who was cut off disturbs nobody.
+    /// Enables pre-vote: a node checks that it could win an election before it increments its term.
+    /// This keeps a node that rejoins after a partition from disrupting the group.
     pub pre_vote: bool,
-    /// Whether a leader that hears from no quorum for an election timeout steps down, and voters who hear from a
-    /// leader don't vote.
+    /// Enables CheckQuorum: a leader steps down if it does not hear from a quorum for an election
+    /// timeout, and a node that has recently heard from a leader ignores vote requests.
     pub check_quorum: bool,
-    /// From 0 to [`Config::PRIORITY_MAX`]. Each step below the maximum makes a node wait one election timeout longer
-    /// before it campaigns, so that others come first if they can. Less than the maximum needs `pre_vote`: a node whose
-    /// log is too short to win would otherwise raise the term again and again before the one that waits longer campaigns.
+    /// The election priority, from 0 to [`Config::PRIORITY_MAX`]. Each level below the maximum adds
+    /// `election_ticks` to the election timeout, so that higher-priority nodes campaign first.
+    ///
+    /// A priority below the maximum requires `pre_vote`. Without it, a node whose log is too short
+    /// to win would keep incrementing the term before the lower-priority node campaigns.
     pub priority: u8,
-    /// How reads are made safe.
+    /// How the leader keeps reads linearizable.
     pub read_mode: ReadMode,
-    /// Whether a follower that lacks no entries is told only with the next heartbeat what is committed, if no entries come
-    /// before. Saves a message and its answer for every write that comes alone. Followers are told at once as soon as
-    /// one has asked for a read in the leader's term, and after [`Node::tell_commit`](crate::Node::tell_commit).
+    /// Defers commit index updates for caught-up followers until the next append or heartbeat. This
+    /// saves a message and its response for each isolated write.
+    ///
+    /// Updates are sent immediately once a follower has requested a read index in the leader's
+    /// term, and after [`Node::broadcast_commit`](crate::Node::broadcast_commit).
     pub lazy_commit: bool,
-    /// After this many ticks without word about a snapshot under way the leader tries again; 0: it waits for
-    /// [`Node::report_snapshot`](crate::Node::report_snapshot) as long as it takes.
+    /// The number of ticks after which the leader retries an in-flight snapshot whose outcome is
+    /// unknown. With 0, the leader waits indefinitely for
+    /// [`Node::report_snapshot`](crate::Node::report_snapshot).
     pub snapshot_ticks: u32,
 }
 
 impl Config {
-    /// The highest priority, and the usual one.
+    /// The highest election priority, which is also the default.
     pub const PRIORITY_MAX: u8 = 3;
 
-    /// The usual settings for node `id`: ticks of 100 ms, a heartbeat every second one, elections after 8 to 16.
+    /// Returns the default settings for node `id`. They assume 100 ms ticks, with a heartbeat every
+    /// 2 ticks and an election timeout of 8 to 16 ticks.
     pub fn new(id: u64) -> Config {
         Config {
             id,
@@ -89,25 +105,29 @@ impl Config {
         }
     }
 
-    /// Checks that the settings make sense together. Errors are [`Error::Config`] with the rule that is broken.
+    /// Validates the settings.
+    ///
+    /// # Errors
+    /// Returns [`Error::Config`] with the violated constraint.
     pub fn validate(&self) -> Result<(), Error> {
         let rule =
             |holds: bool, rule: &'static str| if holds { Ok(()) } else { Err(Error::Config(rule)) };
-        rule(self.id != 0, "an id is not 0")?;
-        rule(0 < self.heartbeat_ticks, "heartbeat_ticks is not 0")?;
-        rule(self.heartbeat_ticks < self.election_ticks, "heartbeat_ticks < election_ticks")?;
-        rule(self.election_ticks <= 1 << 20, "election_ticks <= 1,048,576")?;
-        rule(0 < self.max_inflight_messages, "max_inflight_messages is not 0")?;
-        rule(self.priority <= Config::PRIORITY_MAX, "priority <= PRIORITY_MAX")?;
+        rule(self.id != 0, "id must not be 0")?;
+        rule(0 < self.heartbeat_ticks, "heartbeat_ticks must be greater than 0")?;
+        rule(self.heartbeat_ticks < self.election_ticks, "heartbeat_ticks must be less than election_ticks")?;
+        rule(self.election_ticks <= 1 << 20, "election_ticks must be at most 1,048,576")?;
+        rule(0 < self.max_inflight_messages, "max_inflight_messages must be greater than 0")?;
+        rule(self.priority <= Config::PRIORITY_MAX, "priority must be at most PRIORITY_MAX")?;
         rule(
             self.priority == Config::PRIORITY_MAX || self.pre_vote,
-            "a low priority needs pre_vote",
+            "priority below PRIORITY_MAX requires pre_vote",
         )?;
         if let ReadMode::Lease { ticks, drift_percent } = self.read_mode {
-            rule(self.check_quorum, "a lease needs check_quorum")?;
-            // A follower's promise begins inside a tick and may end a tick early; see read.rs.
-            rule(0 < ticks && ticks < self.election_ticks, "0 < lease ticks < election_ticks")?;
-            rule(drift_percent <= 1000, "drift_percent <= 1,000")?;
+            rule(self.check_quorum, "lease reads require check_quorum")?;
+            // A follower's promise not to vote starts mid-tick, so it may expire up to one tick
+            // early. See `read.rs`.
+            rule(0 < ticks && ticks < self.election_ticks, "lease ticks must be greater than 0 and less than election_ticks")?;
+            rule(drift_percent <= 1000, "drift_percent must be at most 1,000")?;
         }
         Ok(())
     }

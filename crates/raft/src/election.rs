@@ -1,13 +1,14 @@
-//! Elections (Raft paper, 5.2 and 5.4.1; thesis 9.6 and 6.2).
+//! Leader election (Raft paper 5.2 and 5.4.1; thesis 6.2 and 9.6).
 //!
-//! - Timeouts are random, so that one node is usually first; a lower priority waits longer. A candidate whose votes have
-//!   gone to another one tries again sooner: the group may have nobody to lead it.
-//! - **Pre-vote**: a node first asks whether it could win, and raises its term only then. Who comes back from a
-//!   partition disturbs nobody.
-//! - **Check of the quorum**: a leader that hears from no quorum steps down, and a node that hears from a leader does
-//!   not vote, except for the successor that the leader has chosen.
-//! - A vote counts, also the candidate's own, and is told to anybody, only when it is durable. A request for votes
-//!   speaks of the candidate's log, so it waits for the disk as well.
+//! - Election timeouts are randomized, so that one node usually campaigns first. Lower-priority
+//!   nodes wait longer. A candidate that is denied a vote retries sooner, because the vote may be
+//!   split.
+//! - **Pre-vote**: a node checks that it could win before it increments its term. A node that
+//!   rejoins after a partition therefore does not disrupt the group.
+//! - **CheckQuorum**: a leader steps down if it does not hear from a quorum. A node that has
+//!   recently heard from a leader ignores vote requests, except those of a leader transfer.
+//! - A vote is counted or sent only once it is durable. This includes the candidate's own vote.
+//!   Vote requests describe the candidate's log, so they also wait until it is persisted.
 
 use types::marks::{buggify, mutant, sometimes};
 
@@ -22,19 +23,21 @@ use crate::{
     storage::Storage,
 };
 
-/// How an election begins.
+/// The reason for starting an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Campaign {
-    /// With the question whether it could be won, if so configured.
+    /// A regular election, preceded by a pre-vote if that is enabled.
     Timeout,
-    /// At once: the old leader wants it.
+    /// A leader transfer, which skips the pre-vote.
     Transfer,
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Campaigns at once, without waiting for the timeout. Does nothing at a leader, at a node that is no voter,
-    /// while a committed change of the members is not applied here, and, with `check_quorum`, for an election timeout
-    /// after the last word of a leader.
+    /// Starts an election without waiting for the election timeout.
+    ///
+    /// Does nothing if this node is the leader, is not a voter, or has a committed conf change that
+    /// it has not applied. With `check_quorum`, it also does nothing within an election timeout of
+    /// the last message from a leader.
     pub fn campaign(&mut self) {
         self.start_campaign(Campaign::Timeout);
         self.check_invariants();
@@ -51,9 +54,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         };
     }
 
-    /// A voter has chosen somebody else: either that one leads soon, or the votes are split, and then each further wait
-    /// adds to the time without a leader. The answer has shown how fast messages are, so half of an election timeout
-    /// keeps the candidates apart. With pre-vote, a new leader is not disturbed by that.
+    /// Shortens the election timeout after a voter has rejected this candidate.
+    ///
+    /// Either another candidate is about to win, or the vote is split and any further wait prolongs
+    /// the outage. The response shows that messages are getting through, so a random delay of up to
+    /// half an election timeout is enough to separate the candidates. This requires pre-vote, which
+    /// keeps the retry from disrupting a new leader.
     fn try_again_soon(&mut self) {
         if self.config.pre_vote {
             let soon = 1 + self.rng.range(0, self.config.election_ticks / 2);
@@ -69,22 +75,24 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether the node may lead: it votes, and it has a log to lead with.
+    /// Returns whether this node can become leader. It must be a voter and have no unpersisted
+    /// snapshot.
     pub(crate) fn is_promotable(&self) -> bool {
         self.conf.is_voter(self.config.id) && !self.log.has_snapshot_under_way()
     }
 
-    /// Whether a leader, or its lease, may count on this node not to vote.
+    /// Returns whether this node must withhold its vote because a leader, or its lease, may depend
+    /// on that. This corresponds to `inLease` in etcd.
     pub(crate) fn has_promised_not_to_vote(&self) -> bool {
         if !self.config.check_quorum {
             return false;
         }
-        // A leader that is cut off steps down by itself.
+        // A leader always withholds its vote. If it is partitioned, CheckQuorum makes it step down.
         matches!(self.role, Role::Leader(_)) || self.leader_silent < self.config.election_ticks
     }
 
-    /// Whether nobody else votes, also when all is applied that the log has. No leader that was removed has a lease then
-    /// (`has_lease`).
+    /// Returns whether this node is the only voter and its log has no unapplied conf change. In
+    /// that case no removed leader can still hold a lease (see `has_lease`).
     pub(crate) fn is_alone(&self) -> bool {
         let id = self.config.id;
         self.conf.is_voter(id)
@@ -97,14 +105,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return;
         }
         if NUMBER_MAX <= self.term || NUMBER_MAX / 2 <= self.log.last_index() {
-            return; // hardly a number is left to lead with; no correct group gets here
+            return; // Terms or indexes are nearly exhausted. A correct group never gets here.
         }
-        // The node's own vote is a vote: a leader's lease may rest on it.
+        // Campaigning means voting for itself, which would break the promise that a leader's lease
+        // depends on.
         if campaign == Campaign::Timeout && self.has_promised_not_to_vote() {
             return;
         }
         if !mutant!("campaign_with_unapplied_conf") && self.must_apply_first() {
-            sometimes!("raft: no campaign before a change of the members is applied");
+            sometimes!("raft: campaign blocked by unapplied conf change");
             return;
         }
         if campaign == Campaign::Timeout && self.config.pre_vote {
@@ -117,9 +126,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether there is a committed change of the members that is not applied here: quorums would be counted among the
-    /// wrong members. What the log proves to be committed counts as committed: a change is only proposed when the one
-    /// before it is applied, so of two in the log the first is committed, even if the commit index was lost.
+    /// Returns whether a committed conf change is not yet applied. Campaigning would then count
+    /// votes in an outdated configuration.
+    ///
+    /// A conf change is proposed only after the previous one is applied. If the log contains two,
+    /// the first is therefore committed even if the commit index was lost, and this function
+    /// advances the commit index to it.
     fn must_apply_first(&mut self) -> bool {
         match self.last_changes() {
             Ok((before, last)) => {
@@ -128,12 +140,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 }
                 before.is_some() || last.is_some_and(|index| index <= self.log.agreed())
             }
-            // What can't be read can't be trusted to be none; the next timeout tries again.
+            // Unreadable entries may contain a conf change. Retry at the next election timeout.
             Err(_) => true,
         }
     }
 
-    /// The last change of the members in the log that is not applied, and the one before it.
+    /// Returns the indexes of the last two unapplied conf changes in the log, as
+    /// `(second to last, last)`.
     fn last_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
         let (mut before, mut last) = (None, None);
         let end = self.log.last_index() + 1;
@@ -179,7 +192,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         last_term: u64,
         transfer: bool,
     ) -> Result<(), Error> {
-        // The term may have risen by another way than a vote; the promise to the old leader still holds.
+        // The promise to the old leader still holds if some other message has already advanced the
+        // term.
         if !transfer && self.leader == 0 && self.has_promised_not_to_vote() {
             return Ok(());
         }
@@ -191,7 +205,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.vote = from;
             self.reset_election_timeout();
         } else if is_free {
-            sometimes!("raft: a vote is refused because of the log");
+            sometimes!("raft: vote rejected because candidate log is behind");
         }
         self.send(from, MessageBody::VoteResponse { granted });
         if !granted {
@@ -200,8 +214,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Tells a refused candidate what is committed of its log. Without that, one that is left alone by a change of the
-    /// members could wait for ever for the vote of one that has left, and whose log is longer.
+    /// Tells a rejected candidate how much of its log is committed. Otherwise the last voter left
+    /// by a conf change could wait forever for the vote of a removed node that has a longer log.
     fn send_committed(&mut self, to: u64, last_index: u64) {
         if mutant!("refusals_say_nothing") {
             return;
@@ -214,18 +228,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// A voter or a candidate knows that this entry is committed. If it is in this log, everything before it is too.
+    /// Handles a commit index learned from a voter or candidate. If the local log contains the
+    /// entry at `index` with `term`, everything up to it is committed.
     pub(crate) fn on_committed(&mut self, index: u64, term: u64) -> Result<(), Error> {
         let is_leader = matches!(self.role, Role::Leader(_));
         let is_news = self.log.committed().min(self.told_commit) < index;
         if !is_leader && is_news && self.log.has(index, term)? {
-            sometimes!("raft: an election tells what is committed");
+            sometimes!("raft: commit index learned from election message");
             self.hear_commit(index);
         }
         Ok(())
     }
 
-    /// `term` is the one that is asked for; the node's own stays.
+    /// Handles a pre-vote request. `term` is the term that the sender would campaign in. The local
+    /// term does not change.
     pub(crate) fn on_pre_vote(
         &mut self,
         from: u64,
@@ -238,7 +254,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let own_term = self.term;
         let term = if granted { term } else { own_term };
         if term == 0 {
-            return Ok(()); // a node that has never seen a term has nothing to say
+            return Ok(()); // Term 0 is not valid in a message, so send no response.
         }
         let body = MessageBody::PreVoteResponse { granted };
         let message = Message { from: self.config.id, to: from, term, body };
@@ -252,9 +268,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// An answer in this node's term.
+    /// Handles a vote response for the current term.
     pub(crate) fn on_vote_response(&mut self, from: u64, granted: bool) -> Result<(), Error> {
-        let Role::Candidate(votes) = &mut self.role else { return Ok(()) }; // decided meanwhile
+        let Role::Candidate(votes) = &mut self.role else { return Ok(()) }; // Already decided.
         votes.note(from, granted);
         self.count_votes();
         if !granted {
@@ -263,7 +279,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Granted: for a term after this node's. Refused: in this node's term.
+    /// Handles a pre-vote response. A grant carries the future term that was requested, and a
+    /// rejection carries the current term.
     pub(crate) fn on_pre_vote_response(
         &mut self,
         from: u64,
@@ -271,7 +288,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         granted: bool,
     ) -> Result<(), Error> {
         if granted && term != self.term + 1 {
-            return Ok(()); // of an earlier attempt
+            return Ok(()); // The response belongs to an earlier pre-vote.
         }
         let Role::PreCandidate(votes) = &mut self.role else { return Ok(()) };
         votes.note(from, granted);
@@ -279,7 +296,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// The hard state that is durable now has the node's own vote, or not.
+    /// Counts a candidate's vote for itself. Called once the hard state with that vote is durable.
     pub(crate) fn count_own_vote(&mut self) {
         let id = self.config.id;
         let Role::Candidate(votes) = &mut self.role else { return };
@@ -296,23 +313,25 @@ impl<S: Storage, R: Rng> Node<S, R> {
         match quorum::tally(&self.conf, |id| votes.of(id)) {
             Outcome::Open => {}
             Outcome::Lost => {
-                sometimes!("raft: an election is lost");
+                sometimes!("raft: election lost");
                 self.become_follower(self.term, 0);
             }
             Outcome::Won if is_pre_vote => {
                 self.become_candidate();
                 self.ask_for_votes(Campaign::Timeout);
             }
-            // The own vote is part of the promise that a leader's messages rest on.
+            // Wait until the candidate's own vote is durable. A leader sends messages before
+            // persisting, which is only safe if its term and vote survive a crash.
             Outcome::Won if votes.of(self.config.id) != Some(true) => {}
             Outcome::Won => self.become_leader(),
         }
     }
 
-    /// A message that only a leader of this term sends.
+    /// Records a message from the leader of the current term: becomes its follower and resets the
+    /// election timer.
     pub(crate) fn hear_leader(&mut self, from: u64) -> Result<(), Error> {
         if matches!(self.role, Role::Leader(_)) || (self.leader != 0 && self.leader != from) {
-            // Two leaders in one term: somebody has voted twice.
+            // Two leaders in one term means that a node has voted twice.
             return Err(Error::Divergence { from, index: self.log.committed() });
         }
         if !matches!(self.role, Role::Follower) || self.leader != from {
@@ -323,7 +342,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Whether a quorum was heard of since the last check. Begins the next one.
+    /// Steps down if no quorum has been active since the last check, or if the local disk has
+    /// stalled. Resets the activity flags for the next check.
     pub(crate) fn check_quorum(&mut self) {
         let (now, id) = (self.now, self.config.id);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -333,17 +353,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         for progress in &mut leader.progress {
             progress.is_active = progress.id == id;
         }
-        // A leader whose disk stands still can neither apply nor answer; somebody else can.
+        // A leader with a stalled disk cannot apply entries or respond to clients, so let another
+        // node take over.
         let is_stuck = self
             .log
             .oldest_write()
             .is_some_and(|write| u64::from(self.config.election_ticks) < now - write.since)
             && !mutant!("leader_ignores_its_disk");
         if is_stuck {
-            sometimes!("raft: a leader steps down because its disk stands still");
+            sometimes!("raft: leader steps down on disk stall");
         }
         if !is_there {
-            sometimes!("raft: a leader steps down because it hears from no quorum");
+            sometimes!("raft: leader steps down without active quorum");
         }
         if !is_there || is_stuck {
             self.become_follower(self.term, 0);

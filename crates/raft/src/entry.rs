@@ -1,69 +1,76 @@
-//! What a Raft group remembers: log entries, the hard state beside them, and snapshots in place of a prefix of the log.
+//! The persistent state of a Raft node: log entries, the hard state and snapshots.
 //!
-//! Indexes begin at 1 and have no gaps; terms never fall along the log. Index 0 and term 0 stand for "before everything".
+//! Log indexes are contiguous and start at 1. Terms never decrease along the log. Index 0 and term
+//! 0 denote the position before the first entry.
 
 use bytes::Bytes;
 use types::codec::{DecodeError, Reader, Writer};
 
 use crate::membership::ConfState;
 
-/// Largest index and largest term that are accepted from anybody: far beyond what a group can reach, and far enough
-/// below the end of `u64` that no sum in the core overflows.
+/// The largest index or term accepted in a message. No real group reaches it, and it is far enough
+/// below `u64::MAX` that no addition in the core overflows.
 pub const NUMBER_MAX: u64 = u64::MAX >> 2;
 
-/// What an entry is for.
+/// The type of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
-    /// A command of the owner. Without data it is the no-op with which a leader begins its term.
+    /// A state machine command. An entry with empty data is the no-op that a leader appends at the
+    /// start of its term.
     Normal,
-    /// An encoded [`ConfChange`](crate::ConfChange): the owner gives it to
+    /// An encoded [`ConfChange`](crate::ConfChange). The driver passes it to
     /// [`Node::apply_conf_change`](crate::Node::apply_conf_change) when it applies the entry.
     ConfChange,
 }
 
-/// One entry of the replicated log (Raft paper, figure 2). Index and term together name an entry: two logs that have
-/// an entry with the same two numbers are equal up to it (Log Matching).
+/// An entry in the replicated log (Raft paper, figure 2). The index and term identify the entry.
+/// Two logs that contain an entry with the same index and term are identical up to that entry (Log
+/// Matching).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The term of the leader that created it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Its place in the log, from 1.
+    /// The log index, starting at 1.
     pub index: u64,
-    /// What it is for.
+    /// The entry type.
     pub kind: EntryKind,
-    /// What it carries. The core never looks inside.
+    /// The payload. For normal entries, it is opaque to the core.
     pub data: Bytes,
 }
 
 impl Entry {
-    /// Bytes that an entry costs beside its data, in messages and in the limits.
+    /// The fixed number of bytes charged per entry, in addition to its payload, when enforcing size
+    /// limits.
     pub const OVERHEAD: usize = 32;
 
-    /// What the entry counts for in limits of messages and windows.
+    /// Returns the size of the entry as counted against message, in-flight and apply limits.
     pub fn cost(&self) -> usize {
         self.data.len() + Entry::OVERHEAD
     }
 }
 
-/// What a node must not forget beside its log (Raft paper, figure 2: "persistent state"). `term` and `vote` must be
-/// durable before anybody is told of them; `commit` may be lost: it is found again.
+/// The state that a node persists in addition to its log (Raft paper, figure 2).
+///
+/// `term` and `vote` must be durable before they are revealed to other nodes. `commit` may be lost,
+/// because it can be relearned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term that the node has seen.
     pub term: u64,
-    /// Whom it voted for in that term; 0 is nobody.
+    /// The candidate that the node voted for in `term`, or 0 if none.
     pub vote: u64,
-    /// The last index that it knows to be committed.
+    /// The highest index known to be committed.
     pub commit: u64,
 }
 
 impl HardState {
-    /// Its bytes: `term u64 | vote u64 | commit u64`, big-endian, and no more memory than that: a store keeps one for each region.
+    /// Encodes the hard state as `term u64 | vote u64 | commit u64`, big-endian. The buffer has no
+    /// spare capacity, because a store keeps one per region.
     pub fn encode(&self) -> Bytes {
         [self.term, self.vote, self.commit].map(u64::to_be_bytes).concat().into()
     }
 
-    /// Reads what [`HardState::encode`] has written.
+    /// Decodes the output of [`HardState::encode`].
     pub fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
         let mut reader = Reader::new(bytes);
         let state = HardState { term: reader.u64()?, vote: reader.u64()?, commit: reader.u64()? };
@@ -71,25 +78,27 @@ impl HardState {
     }
 }
 
-/// What a snapshot replaces: everything up to `index`, and the members as of there.
+/// Snapshot metadata: the last log entry that a snapshot covers, and the configuration at that
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last entry that the snapshot covers.
+    /// The index of the last entry that the snapshot covers.
     pub index: u64,
-    /// The term of that entry.
+    /// The term of the entry at `index`.
     pub term: u64,
-    /// The members of the group after that entry was applied.
+    /// The configuration after applying the entry at `index`.
     pub conf: ConfState,
 }
 
 impl SnapshotMeta {
-    /// Appends its bytes: `index u64 | term u64 | 4 × (n u32 | n × u64) | auto_leave u8`, big-endian; the lists are the voters, the
-    /// outgoing ones, the learners and the next ones.
+    /// Appends the metadata to `out` as
+    /// `index u64 | term u64 | 4 × (n u32 | n × u64) | auto_leave u8`, big-endian. The four lists
+    /// are `voters`, `voters_outgoing`, `learners` and `learners_next`.
     pub fn encode_into(&self, out: &mut Writer) {
         let SnapshotMeta { index, term, conf } = self;
         out.u64(*index).u64(*term);
         for ids in [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next] {
-            out.u32(u32::try_from(ids.len()).expect("a group has few members"));
+            out.u32(u32::try_from(ids.len()).expect("member count should fit in u32"));
             for &id in ids {
                 out.u64(id);
             }
@@ -97,7 +106,7 @@ impl SnapshotMeta {
         out.u8(u8::from(conf.auto_leave));
     }
 
-    /// Reads what [`SnapshotMeta::encode_into`] has written.
+    /// Decodes the output of [`SnapshotMeta::encode_into`].
     pub fn decode(bytes: &mut Reader<'_>) -> Result<SnapshotMeta, DecodeError> {
         let (index, term) = (bytes.u64()?, bytes.u64()?);
         let mut ids = || -> Result<Vec<u64>, DecodeError> {
@@ -110,12 +119,12 @@ impl SnapshotMeta {
     }
 }
 
-/// A state in place of a prefix of the log (thesis, chapter 5).
+/// A state machine snapshot, which replaces a prefix of the log (thesis, chapter 5).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Where in the log it stands.
+    /// The snapshot's log position and configuration.
     pub meta: SnapshotMeta,
-    /// The state, or what the owner needs to fetch it. The core never looks inside.
+    /// The state machine data, or a reference that lets the driver fetch it. Opaque to the core.
     pub data: Bytes,
 }
 

@@ -1,49 +1,52 @@
-//! What can go wrong, by what the caller does about it.
+//! Raft error types. Each variant documents how the caller should react.
 
 use types::ErrorClass;
 
-/// Why a node could not be made, or a message was refused. A refused message changes nothing.
+/// An error from creating a node or stepping a message. A rejected message may advance the term,
+/// but it does not change the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The settings contradict each other: mend them.
-    #[error("bad settings: {0}")]
+    /// The settings are invalid. Correct them.
+    #[error("invalid raft config: {0}")]
     Config(&'static str),
-    /// What the storage holds can't be the state of a node: stop, and look at the disk.
-    #[error("bad state in the storage: {0}")]
+    /// The stored state is not a valid Raft state. Stop the replica and inspect the disk.
+    #[error("invalid raft state in storage: {0}")]
     State(&'static str),
-    /// No correct peer sends this: drop it, and look at who carries messages.
+    /// No correct peer sends this message. Drop it and check the transport.
     #[error("malformed message: {0}")]
     Malformed(&'static str),
-    /// The message is for another node: drop it.
-    #[error("message for node {to}, this is node {id}")]
+    /// The message is addressed to another node. Drop it.
+    #[error("message for node {to} was delivered to node {id}")]
     Misrouted {
-        /// Whom it is for.
+        /// The intended recipient.
         to: u64,
-        /// Who got it.
+        /// The node that received the message.
         id: u64,
     },
-    /// The answer of somebody who is not in the group (any more): drop it.
-    #[error("an answer from {from}, who is not in the group")]
+    /// The sender is not a member of the group, for example because it was removed. Drop the
+    /// message.
+    #[error("message from node {from}, which is not a member of the group")]
     UnknownPeer {
-        /// The sender.
+        /// The id of the sending node.
         from: u64,
     },
-    /// Another node claims to lead in this term, or its log contradicts what is committed here. One of the two has
-    /// lost or changed what it had promised: stop this replica, and compare.
-    #[error("node {from} contradicts what is committed at index {index}")]
+    /// Another node claims to be leader in the same term, or its log conflicts with a locally
+    /// committed entry. One of the two nodes has lost or altered durable state. Stop this replica
+    /// and compare the logs.
+    #[error("node {from} conflicts with the committed log at index {index}")]
     Divergence {
-        /// The sender.
+        /// The id of the sending node.
         from: u64,
-        /// Where.
+        /// The log index of the conflict.
         index: u64,
     },
-    /// The storage could not say what was needed: stop the replica.
+    /// A required storage read failed. Stop the replica.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
 impl Error {
-    /// What a caller does about it.
+    /// Returns the error class, which tells the caller how to react.
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Config(_) | Error::Malformed(_) => ErrorClass::Invalid,
@@ -57,56 +60,59 @@ impl Error {
     }
 }
 
-/// Why a storage has no answer.
+/// An error from reading [`Storage`](crate::Storage).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// The entry was there and has been compacted: a snapshot has to take its place.
-    #[error("the log is compacted beyond the index")]
+    /// The requested entry has been compacted. A snapshot is needed instead.
+    #[error("requested index has been compacted")]
     Compacted,
-    /// The entry is not there yet, or the snapshot is still being made.
-    #[error("not available yet")]
+    /// The requested entry does not exist yet, or the snapshot is still being generated.
+    #[error("requested entry or snapshot is not available yet")]
     Unavailable,
-    /// Reading failed. The owner stops the replica: the core only leaves undone what it needed this for.
-    #[error("the storage failed: {0}")]
+    /// The read failed. The core only skips the operation that needed the data, so the driver must
+    /// stop the replica.
+    #[error("raft storage read failed: {0}")]
     Failed(String),
 }
 
-/// Why a proposal was not taken. Nothing of it is in the log.
+/// The reason a proposal was rejected. Nothing was appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Ask the leader.
+    /// This node is not the leader. Retry on the leader.
     #[error("not the leader")]
     NotLeader {
-        /// The leader, if it is known; 0 is nobody.
+        /// The current leader, or 0 if unknown.
         leader: u64,
     },
-    /// Somebody is about to take over, or this leader is no member any more: wait, then ask the new leader.
-    #[error("the leadership is being transferred")]
+    /// Leadership is being transferred, or this leader is being removed. Wait, then retry on the
+    /// new leader.
+    #[error("leader transfer in progress")]
     TransferInProgress,
-    /// Never possible: the data are larger than `max_entry_bytes`.
-    #[error("the entry has {bytes} bytes, at most {max} are possible")]
+    /// The payload exceeds `max_entry_bytes`. Retrying will not help.
+    #[error("entry of {bytes} bytes exceeds the limit of {max} bytes")]
     TooLarge {
-        /// What it has.
+        /// The payload size in bytes.
         bytes: usize,
-        /// What is possible.
+        /// The maximum payload size in bytes.
         max: usize,
     },
-    /// Too much is under way: wait until some of it is committed.
-    #[error("{uncommitted} bytes are not committed yet")]
+    /// The proposal would exceed `max_uncommitted_bytes`. Retry after more entries have committed.
+    #[error("too much uncommitted data: {uncommitted} bytes")]
     Busy {
-        /// How much is under way.
+        /// The number of bytes proposed but not yet committed.
         uncommitted: usize,
     },
-    /// Another change of the members, or this leader's first entry, is not applied yet: wait for that.
-    #[error("a change of the members is not applied yet")]
+    /// An earlier conf change, or the first entry of this leader's term, is not applied yet. Retry
+    /// once it is.
+    #[error("a previous conf change may still be pending")]
     ConfChangePending,
-    /// The change makes no sense from where the group is.
-    #[error("impossible change of the members: {0}")]
+    /// The conf change is invalid for the current configuration.
+    #[error("invalid conf change: {0}")]
     ConfChangeInvalid(&'static str),
 }
 
 impl ProposeError {
-    /// What a caller does about it.
+    /// Returns the error class, which tells the caller how to react.
     pub fn class(&self) -> ErrorClass {
         match self {
             ProposeError::NotLeader { .. } => ErrorClass::Reroute,
@@ -120,30 +126,31 @@ impl ProposeError {
     }
 }
 
-/// Why a read was not taken. Try again, here or elsewhere: a read changes nothing.
+/// The reason a read index request was rejected. Reads have no side effects, so it is safe to retry
+/// on any node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// No leader is known.
-    #[error("no leader is known")]
+    /// This node does not know of a leader.
+    #[error("no known leader")]
     NoLeader,
-    /// The leader has not committed anything in its term: it does not know yet what is committed.
-    #[error("nothing is committed in this term yet")]
+    /// The leader has not committed an entry in its term, so its commit index may be stale.
+    #[error("leader has not committed an entry in its term yet")]
     NotReady,
-    /// Too many reads wait.
-    #[error("too many reads wait")]
+    /// Too many reads are pending on this node.
+    #[error("too many pending reads")]
     Busy,
 }
 
-/// Why a transfer of the leadership was not begun.
+/// The reason a leader transfer could not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// No leader is known.
-    #[error("no leader is known")]
+    /// This node does not know of a leader.
+    #[error("no known leader")]
     NoLeader,
-    /// Only voters can lead.
-    #[error("node {target} is no voter")]
+    /// The target is not a voter, so it cannot become leader.
+    #[error("cannot transfer leadership to node {target}: not a voter")]
     NotVoter {
-        /// Who was asked for.
+        /// The requested transferee.
         target: u64,
     },
 }

@@ -1,5 +1,7 @@
-//! What must hold of one node after each of its verbs. Checked in debug builds and with the feature `sim`; a broken
-//! one stops the replica before it can do harm.
+//! Single-node invariants, checked after each operation on a [`Node`].
+//!
+//! The checks run in debug builds and with the `sim` feature. A violation panics, which stops the
+//! replica before it can do harm.
 
 use crate::{
     node::{Node, Rng},
@@ -8,7 +10,7 @@ use crate::{
 #[cfg(any(debug_assertions, feature = "sim"))]
 use crate::{progress::ProgressState, ready::RoleKind, role::Role};
 
-/// What the last check has seen, for rules about steps from one state to the next.
+/// The state seen by the previous check, used to validate state transitions.
 #[derive(Debug, Default)]
 pub(crate) struct Audit {
     #[cfg(any(debug_assertions, feature = "sim"))]
@@ -27,7 +29,7 @@ struct Seen {
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Stops if an invariant is broken.
+    /// Panics if an invariant is violated.
     #[cfg(any(debug_assertions, feature = "sim"))]
     pub(crate) fn check_invariants(&mut self) {
         self.check_log();
@@ -35,7 +37,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_step();
     }
 
-    /// Without debug assertions and the feature `sim` nothing is checked.
+    /// Does nothing. Invariants are checked only in debug builds and with the `sim` feature.
     #[cfg(not(any(debug_assertions, feature = "sim")))]
     pub(crate) fn check_invariants(&mut self) {}
 
@@ -44,57 +46,57 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let log = &self.log;
         let (applied, delivered, committed) = (log.applied(), log.delivered(), log.committed());
         let (persisted, handed, last) = (log.persisted(), log.handed(), log.last_index());
-        assert!(applied <= delivered, "applied {applied} <= delivered {delivered}");
-        assert!(delivered <= committed, "delivered {delivered} <= committed {committed}");
-        assert!(committed <= last, "committed {committed} <= last {last}");
-        assert!(persisted <= handed, "persisted {persisted} <= handed {handed}");
-        assert!(handed <= last, "handed {handed} <= last {last}");
+        assert!(applied <= delivered, "applied {applied} exceeds delivered {delivered}");
+        assert!(delivered <= committed, "delivered {delivered} exceeds committed {committed}");
+        assert!(committed <= last, "committed {committed} exceeds last index {last}");
+        assert!(persisted <= handed, "persisted {persisted} exceeds submitted {handed}");
+        assert!(handed <= last, "submitted {handed} exceeds last index {last}");
         if let Some(change) = log.unsynced_change() {
-            assert!(committed < change, "committed {committed} < change {change} is not synced");
+            assert!(committed < change, "committed {committed} covers conf change {change} before the commit index is durable");
         }
         if !log.has_snapshot_under_way() {
             let first = log.first_index();
-            assert!(first <= applied + 1, "compacted up to {first}, beyond applied {applied}");
+            assert!(first <= applied + 1, "log is compacted past applied {applied}: first index is {first}");
         }
         if let Ok(term) = log.last_term() {
-            assert!(term <= self.term, "term {term} of the log <= term {}", self.term);
+            assert!(term <= self.term, "last log term {term} exceeds current term {}", self.term);
         }
     }
 
     #[cfg(any(debug_assertions, feature = "sim"))]
     fn check_role(&self) {
         let id = self.config.id;
-        assert!(self.vote == 0 || 0 < self.term, "nobody votes in term 0");
+        assert!(self.vote == 0 || 0 < self.term, "vote must be unset in term 0");
         match &self.role {
             Role::Follower => {
-                assert!(self.leader != id, "a follower does not follow itself");
+                assert!(self.leader != id, "follower must not be its own leader");
             }
-            Role::PreCandidate(_) => assert_eq!(self.leader, 0, "a candidate has no leader"),
+            Role::PreCandidate(_) => assert_eq!(self.leader, 0, "pre-candidate must not have a leader"),
             Role::Candidate(_) => {
-                assert_eq!(self.leader, 0, "a candidate has no leader");
-                assert_eq!(self.vote, id, "a candidate has voted for itself");
+                assert_eq!(self.leader, 0, "candidate must not have a leader");
+                assert_eq!(self.vote, id, "candidate must have voted for itself");
             }
             Role::Leader(leader) => {
                 assert_eq!(
                     (self.leader, self.vote),
                     (id, id),
-                    "a leader was elected by itself too"
+                    "leader must have voted for itself and know itself as leader"
                 );
                 let last = self.log.last_index();
-                assert!(leader.first_own <= last, "a leader's log has an entry of its term");
+                assert!(leader.first_own <= last, "leader must have an entry of its own term");
                 assert!(
                     leader.progress.windows(2).all(|pair| pair[0].id < pair[1].id),
-                    "a leader knows each member once"
+                    "progress must be sorted by id without duplicates"
                 );
                 for member in self.conf.members() {
-                    assert!(leader.get(member).is_some(), "a leader knows member {member}");
+                    assert!(leader.get(member).is_some(), "leader has no progress for member {member}");
                 }
                 for progress in &leader.progress {
                     let (matched, next) = (progress.matched, progress.next);
-                    assert!(matched < next, "matched {matched} < next {next}");
-                    assert!(matched <= last, "matched {matched} <= last {last}");
+                    assert!(matched < next, "matched {matched} must be less than next {next}");
+                    assert!(matched <= last, "matched {matched} exceeds last index {last}");
                     let is_snapshot = matches!(progress.state, ProgressState::Snapshot { .. });
-                    assert!(is_snapshot || next <= last + 1, "next {next} <= last {last} + 1");
+                    assert!(is_snapshot || next <= last + 1, "next {next} exceeds last index {last} + 1");
                 }
             }
         }
@@ -111,23 +113,23 @@ impl<S: Storage, R: Rng> Node<S, R> {
             role: self.role.kind(),
         };
         if let Some(last) = self.audit.last.replace(now) {
-            assert!(last.term <= now.term, "the term {} goes back to {}", last.term, now.term);
-            assert!(last.committed <= now.committed, "the commit index goes back");
-            assert!(last.applied <= now.applied, "what is applied goes back");
+            assert!(last.term <= now.term, "term regressed from {} to {}", last.term, now.term);
+            assert!(last.committed <= now.committed, "commit index regressed");
+            assert!(last.applied <= now.applied, "applied index regressed");
             if last.term == now.term {
                 let kept = last.vote == 0 || last.vote == now.vote;
-                assert!(kept, "a vote for {} becomes one for {}", last.vote, now.vote);
+                assert!(kept, "vote changed from {} to {} within a term", last.vote, now.vote);
                 let one = last.leader == 0 || now.leader == 0 || last.leader == now.leader;
-                assert!(one, "term {} has leaders {} and {}", now.term, last.leader, now.leader);
+                assert!(one, "term {} has two leaders: {} and {}", now.term, last.leader, now.leader);
                 let led = last.role == RoleKind::Leader;
                 assert!(
                     !led || matches!(now.role, RoleKind::Leader | RoleKind::Follower),
-                    "a leader becomes nothing but a follower"
+                    "within a term, a leader can only become a follower"
                 );
             }
-            // Only in a new term of its own is a node a candidate: a pre-vote changes no term.
+            // Unlike a candidate, a pre-candidate stays in its current term.
             if now.role == RoleKind::PreCandidate && last.role != RoleKind::PreCandidate {
-                assert_eq!(last.term, now.term, "a pre-vote changes the term");
+                assert_eq!(last.term, now.term, "pre-vote must not change the term");
             }
         }
     }

@@ -1,31 +1,39 @@
-//! Raft: a group of nodes agrees on one log, and keeps it as long as a majority of them keeps its disks.
+//! The Raft consensus algorithm. A group of nodes replicates a log, which survives as long as a
+//! majority of the nodes keep their disks.
 //!
-//! This crate is the algorithm and nothing else. A [`Node`] is a step machine: its owner gives it ticks, messages,
-//! proposals and the news that something is durable or applied, and gets back [`Ready`]: what to write, what to send,
-//! what to apply. It reads no clock, draws no random number of its own, starts nothing, waits for nothing and does no
-//! I/O but reads of its own past through [`Storage`]. So a run can be repeated exactly, which is how it is tested.
+//! This crate contains only the algorithm. A [`Node`] is a pure state machine. The code that embeds
+//! it, called the **driver**, feeds it ticks, messages and proposals, and reports what has been
+//! persisted and applied. The node returns a [`Ready`] that lists what to persist, send and apply.
+//! A node has no clock, random source or threads, and it never blocks. Its only I/O is reading its
+//! own log and state through [`Storage`]. Runs are therefore deterministic, and the tests rely on
+//! that.
 //!
-//! # The protocol, as it is here
+//! # Protocol
 //!
-//! Time is cut into **terms**, each with at most one **leader**. A follower that hears from no leader for a random time
-//! asks the others first whether it could win (pre-vote), then raises its term and asks for their votes; who has a
-//! majority leads. A node votes once a term, and only for a candidate whose log ends no earlier than its own, so every
-//! leader has everything that is committed (*election*).
+//! Time is divided into **terms**, each with at most one **leader**. A follower that does not hear
+//! from a leader for a randomized election timeout first runs a pre-vote. If that succeeds, it
+//! increments its term and requests votes. A candidate with a majority of the votes becomes leader.
+//! A node votes at most once per term, and only for a candidate whose log is at least as up to date
+//! as its own. Every leader therefore has all committed entries (see `election.rs`).
 //!
-//! The leader appends proposals to its log and sends them to the others, each append with the index and the term of the
-//! entry before it; a follower that has another entry there refuses, and the two find where their logs meet, a term at a
-//! time. An entry of the leader's term is **committed** when a majority has it on disk; with it all before it are. The
-//! leader begins its term with an empty entry to get there at once (*replication*).
+//! The leader appends proposals to its log and replicates them to the followers. Each append
+//! carries the index and term of the preceding entry. A follower rejects the append if its log does
+//! not match there, and the leader then backtracks one term at a time. An entry of the leader's
+//! term is **committed** once a majority has persisted it, which also commits all earlier entries.
+//! A new leader appends an empty entry so that this happens promptly (see `replication.rs`).
 //!
-//! Reads need no entry: the leader proves that it still leads, by a round of heartbeats, or by a lease that rests on
-//! the followers' promise not to vote for a while (*read*). Leadership is handed over by asking an up-to-date follower
-//! to campaign at once (*transfer*). Members change one at a time, or several at once through a joint state; learners
-//! get the log without a vote (*membership*). A follower whose entries are compacted gets a snapshot (*snapshot*).
+//! Reads do not go through the log. The leader confirms its leadership with a heartbeat round, or
+//! relies on a lease backed by the followers' promise not to vote for an election timeout (see
+//! `read.rs`). To transfer leadership, the leader tells an up-to-date follower to campaign
+//! immediately (see `transfer.rs`). A conf change affects one member, or several through joint
+//! consensus. Learners receive the log but do not vote (see `membership.rs`). A follower that needs
+//! compacted entries receives a snapshot (see `snapshot.rs`).
 //!
-//! The disk works beside all that: several Readies may be under way, a leader sends its appends before its own write is
-//! durable, and nobody counts, votes or answers with what its disk does not have (*ready*, *output*, *log*).
+//! Storage writes are asynchronous. Several Readies may be in flight, and a leader sends appends
+//! before its own write is durable. A node never counts towards a quorum, votes or acknowledges on
+//! the basis of state that it has not persisted (see `ready.rs`, `output.rs` and `log.rs`).
 //!
-//! # The owner's loop
+//! # Driver loop
 //!
 //! ```
 //! # use raft::{Config, ConfChange, EntryKind, MemStorage, Node, Rng};
@@ -34,17 +42,21 @@
 //! # let (mut state, mut sent) = (Vec::new(), Vec::new());
 //! let mut node = Node::new(Config::new(1), MemStorage::new([1]), Fixed)?;
 //! for _ in 0..10 {
-//!     node.tick();                                        // and step, propose, read_index, as things arrive
+//!     node.tick(); // Also call step, propose and read_index as inputs arrive.
 //!     while node.has_ready() {
 //!         let ready = node.ready();
-//!         let disk = node.storage_mut();                  // 1: write; it is readable from now on
+//!         // 1. Write to storage. The data must be readable immediately.
+//!         let disk = node.storage_mut();
 //!         if let Some(snapshot) = ready.snapshot { disk.apply_snapshot(snapshot)? }
 //!         if let Some(hard_state) = ready.hard_state { disk.set_hard_state(hard_state) }
 //!         disk.append(&ready.entries);
-//!         sent.extend(ready.messages);                    // 2: send, while the disk works
-//!         node.persisted(ready.number);                   // when 1 is synced, which may be many Readies later
-//!         sent.extend(ready.messages_after_persist);      // 3: send what promises what is synced now
-//!         for entry in ready.committed {                  // 4: apply
+//!         // 2. Send these messages without waiting for the fsync.
+//!         sent.extend(ready.messages);
+//!         // 3. After the fsync, possibly many Readies later, send the remaining messages.
+//!         node.persisted(ready.number);
+//!         sent.extend(ready.messages_after_persist);
+//!         // 4. Apply the committed entries.
+//!         for entry in ready.committed {
 //!             match entry.kind {
 //!                 EntryKind::ConfChange => drop(node.apply_conf_change(&ConfChange::decode(&entry.data)?)),
 //!                 EntryKind::Normal => state.push(entry.data),
@@ -57,34 +69,49 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The owner stores what is applied, and the members as of there, in one step, and starts the node with both. It begins
-//! a group with a snapshot at an index above 0, so that members who join later begin with one too: the log does not
-//! say who the first members were, and a node that knows none takes nothing but a snapshot. It keeps a leader that
-//! was removed running until that has stepped down, or loses up to an election timeout. A read that was answered by a lease
-//! is as good as the ticks: after a pause the owner delivers those that it owes before anything else.
+//! The driver has these further obligations:
 //!
-//! # Where it differs from the thesis
+//! - It stores the applied index and the configuration at that index atomically, and restarts the
+//!   node with both.
+//! - It bootstraps a group from a snapshot at an index above 0, so that members added later also
+//!   start from a snapshot. The log does not record the initial configuration, and a node without a
+//!   configuration accepts no entries.
+//! - It keeps a removed leader running until that leader has stepped down. Otherwise the group is
+//!   unavailable for up to an election timeout.
+//! - After a pause, it delivers all overdue ticks before any other input. Lease reads are only safe
+//!   if the tick count is accurate.
 //!
-//! - A change of the members takes effect when it is applied and not when it is appended; membership.rs says why that
-//!   is safe and what it needs.
-//! - A vote response, an append response and the candidate's own vote wait for the disk by the numbering of Readies;
-//!   the thesis writes first and speaks then. The leader's appends don't wait (thesis 10.2.1).
-//! - Requests for votes wait too: they speak of a log that a crash could take back.
-//! - A node that restarts keeps to the promise on which a lease may rest, for an election timeout.
-//! - A follower that learns of a newer term from a candidate goes on waiting as before: it votes, or is next itself.
-//! - Who asks for a vote says what it knows to be committed, and who refuses one says what is committed of the
-//!   candidate's log. It may be the change of the members that lets the other lead, and nobody may lead who could tell.
-//! - Nobody acts on a change of the members, or tells others that it is committed, before it durably knows so: the one
-//!   commit index that is synced. Who is removed destroys itself for good, and those who stay would wait for its vote.
-//! - A removed leader stays until a majority of the others knows that its removal is committed; one that a single step
-//!   removes does not apply that before.
-//! - A leader whose disk stands still for an election timeout steps down.
+//! # Differences from the Raft thesis
 //!
-//! # What is left out
+//! - A conf change takes effect when it is applied, not when it is appended. `membership.rs`
+//!   explains the rules that make this safe.
+//! - Vote responses, append responses and a candidate's own vote are held back until their Ready is
+//!   persisted, whereas the thesis writes synchronously before responding. The leader's appends are
+//!   not held back (thesis 10.2.1).
+//! - Vote requests are held back too, because they describe a log that a crash could truncate.
+//! - A restarted node does not vote for an election timeout, because a leader lease may depend on
+//!   its earlier promise.
+//! - A follower that learns of a newer term from a candidate does not reset its election timer
+//!   unless it grants the vote.
+//! - Vote requests carry the candidate's commit index, and a node that rejects a vote reports how
+//!   much of the candidate's log is committed. The recipient may need that to apply the conf change
+//!   that lets it win, and there may be no leader to tell it.
+//! - A node neither applies a conf change nor reports it as committed until it has persisted a
+//!   commit index that covers it. This is the only case in which the commit index needs an fsync. A
+//!   removed node destroys itself, so a survivor that forgot the removal would wait forever for its
+//!   vote.
+//! - A removed leader keeps leading until a majority of the remaining voters know that the removal
+//!   is committed. If the removal is a simple (non-joint) change, the leader does not apply it
+//!   until then.
+//! - A leader steps down if its disk stalls for an election timeout.
 //!
-//! Forwarding of proposals (its outcome is not known to who forwards: the owner sends clients to the leader),
-//! compression, witnesses, flexible quorums, replication from follower to follower, and quiescence of idle groups, which
-//! is the business of who owns many of them. Messages are plain values: encoding and checksums are the transport's.
+//! # Not implemented
+//!
+//! - Proposal forwarding. The forwarding node would not learn the outcome, so the driver redirects
+//!   clients to the leader instead.
+//! - Compression, witnesses, flexible quorums and follower-to-follower replication.
+//! - Hibernation of idle groups, which is left to a driver that runs many groups.
+//! - Message encoding and checksums, which are left to the transport.
 #![forbid(unsafe_code)]
 
 mod appended;

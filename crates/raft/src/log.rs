@@ -1,22 +1,27 @@
-//! The log as the core sees it: the storage, and before it the tail that is not known to be durable yet.
+//! The Raft log: the entries in storage, followed by an in-memory suffix of unstable entries that
+//! are not yet known to be durable.
 //!
 //! ```text
-//!           first            offset              last
-//!   compacted | in the storage | tail, in memory |
-//!                   ▲ applied ≤ delivered ≤ committed     ▲ handed: given to the owner to persist
-//!                     persisted: durable here
+//!             first        offset                last
+//!   compacted | in storage | unstable, in memory |
+//!
+//!   applied ≤ delivered ≤ committed ≤ quorum_committed ≤ last
+//!   persisted ≤ submitted ≤ last
 //! ```
 //!
-//! The tail begins behind what is durable, so the storage is never asked for an entry that it may still lose, and what
-//! has just been proposed is sent to followers from memory.
+//! The unstable suffix starts right after the last durable entry. Storage is therefore never asked
+//! for an entry that it could still lose, and new proposals are sent to followers from memory.
 //!
-//! Invariant: an entry counts as durable only if the write that was confirmed is still the last one that touched its
-//! index. A truncation takes back what earlier writes under way would confirm; comparing terms would not be enough,
-//! since the same entry may be written, replaced and written again.
+//! Invariant: an entry counts as durable only if the completed write is still the latest write to
+//! its index. Truncation therefore also shortens the range that in-flight writes will confirm.
+//! Comparing terms would not be enough, because the same entry can be written, overwritten and
+//! written again (the ABA problem).
 //!
-//! Invariant: nobody acts on a change of the members, nor hears of it, before this node durably knows that it is
-//! committed: `committed` stays before such a change, though more is `agreed`, until that is synced. Otherwise who is
-//! removed could be gone for good, and a crash of those who stay would leave them waiting for its vote.
+//! Invariant: this node neither applies a conf change nor reports it as committed until it has
+//! persisted a commit index that covers it. Until then, `committed` stops just before the conf
+//! change, although `quorum_committed` may be higher. Otherwise a removed node could destroy itself
+//! while the remaining nodes crash and forget the commit. They would then wait forever for its
+//! vote.
 
 use std::collections::VecDeque;
 
@@ -28,82 +33,88 @@ use crate::{
     storage::{Storage, count_within},
 };
 
-/// Tails with more room than this give it back when the group is idle.
+/// Empty buffers with a larger capacity than this are freed when the group is idle.
 pub(crate) const IDLE_CAPACITY: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Log<S> {
     pub(crate) storage: S,
-    /// Entries from `offset` on.
+    /// The entries from `offset` onwards, which are not yet known to be durable.
     tail: VecDeque<Entry>,
     offset: u64,
-    /// The term of the entry before `offset`, which followers are mostly asked for; 0: the storage knows.
+    /// The cached term of the entry at `offset - 1`, which most appends to a follower are checked
+    /// against. If 0, the term is read from storage.
     term_before: u64,
-    /// A snapshot that was received and not yet handed out.
+    /// A received snapshot that has not been included in a Ready yet.
     pending_snapshot: Option<Box<Snapshot>>,
-    /// Index and term of a snapshot that is not known to be durable yet. It hides the storage.
+    /// The index and term of a snapshot that is not yet known to be durable. While set, it
+    /// supersedes the contents of storage.
     base: Option<(u64, u64)>,
     handed: u64,
     persisted: u64,
-    /// The last entry that a quorum has.
+    /// The highest index known to be committed by a quorum.
     agreed: u64,
-    /// The last one of them that others may know of.
+    /// The commit index that may be applied and sent to other nodes. It lags `quorum_committed`
+    /// while a conf change waits for a durable commit index.
     committed: u64,
-    /// What is durably known here to be committed.
+    /// The highest commit index known to be durable on this node.
     durable_commit: u64,
-    /// The changes of the members in the log behind that.
+    /// The indexes of the conf change entries after `durable_commit`.
     changes: VecDeque<u64>,
     delivered: u64,
-    /// An entry that is not handed out for applying yet, nor what follows: it removes this node.
+    /// The index of an entry that removes this node and is being held back. Neither it nor later
+    /// entries are delivered until it is released.
     held: Option<u64>,
     applied: u64,
     writes: VecDeque<Write>,
 }
 
-/// A Ready that is being made durable.
+/// An in-flight write: a Ready that the driver is persisting.
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) number: u64,
-    /// When it is durable, everything up to here is, unless a later write replaces it.
+    /// The last index that this write makes durable. Lowered if the log is truncated in the
+    /// meantime.
     last: u64,
-    /// The snapshot in it; 0 is none.
+    /// The index of the snapshot in this write, or 0 if there is none.
     snapshot: u64,
-    /// The hard state as of this write.
+    /// The hard state that is durable once this write completes.
     pub(crate) hard_state: HardState,
-    /// The tick at which it was handed out.
+    /// The tick at which the Ready was returned to the driver.
     pub(crate) since: u64,
 }
 
-/// What `persist` has confirmed.
+/// The result of [`Log::persist`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Persisted {
-    /// The hard state that is durable now, if one of the writes had one.
+    /// The hard state that is now durable, or `None` if no write completed.
     pub(crate) hard_state: Option<HardState>,
 }
 
 impl<S: Storage> Log<S> {
-    /// The log of a storage. `committed` and `applied` must lie in it.
+    /// Creates a log on top of `storage`. Fails if `committed` or `applied` is outside the stored
+    /// log.
     pub(crate) fn new(storage: S, committed: u64, applied: u64) -> Result<Log<S>, &'static str> {
         let (first, last) = (storage.first_index(), storage.last_index());
         if first == 0 || last + 1 < first {
-            return Err("the log ends before it begins");
+            return Err("first index is 0 or greater than last index + 1");
         }
-        // Everything that is compacted has been applied, so it was committed.
+        // Compacted entries have been applied, so they are committed.
         let committed = committed.max(first - 1);
         if last < committed {
-            return Err("the log ends before its commit index: committed entries are lost");
+            return Err("commit index is past the end of the log: committed entries were lost");
         }
         let applied = match applied {
             0 => first - 1,
             applied => applied,
         };
         if applied < first - 1 {
-            return Err("the log is compacted beyond what is applied");
+            return Err("log is compacted past the applied index");
         }
         if last < applied {
-            return Err("the log ends before what is applied: committed entries are lost");
+            return Err("applied index is past the end of the log: committed entries were lost");
         }
-        // An applied entry was committed, though the commit index need not have been durable.
+        // Applied entries are committed, even if the persisted commit index is lower.
         let agreed = committed.max(applied);
         Ok(Log {
             storage,
@@ -125,7 +136,8 @@ impl<S: Storage> Log<S> {
         })
     }
 
-    /// Reads what is not known to be committed, for changes of the members: `max_bytes` at a time.
+    /// Scans the entries after the durable commit index and records the conf changes among them.
+    /// Reads up to `max_bytes` at a time.
     pub(crate) fn find_changes(&mut self, max_bytes: usize) -> Result<(), StorageError> {
         let end = self.last_index() + 1;
         let mut next = self.durable_commit + 1;
@@ -150,23 +162,25 @@ impl<S: Storage> Log<S> {
         self.offset + self.tail.len() as u64 - 1
     }
 
-    /// The last entry that may be applied here, and told to others, as committed.
+    /// Returns the commit index that may be applied locally and sent to other nodes.
     pub(crate) fn committed(&self) -> u64 {
         self.committed
     }
 
-    /// The last entry that a quorum has. For the hard state; only the rules here look beyond [`Log::committed`].
+    /// Returns the highest index known to be committed by a quorum. This value goes into the hard
+    /// state. It must not be applied or sent to other nodes: use [`Log::committed`] for that.
     pub(crate) fn agreed(&self) -> u64 {
         self.agreed
     }
 
-    /// The first change of the members that is not durably known to be committed.
+    /// Returns the index of the first conf change that the durable commit index does not cover.
     #[cfg(any(debug_assertions, feature = "sim"))]
     pub(crate) fn unsynced_change(&self) -> Option<u64> {
         self.changes.front().copied()
     }
 
-    /// Whether the commit index has to be synced, and no write does it: it has come to a change of the members.
+    /// Returns whether the commit index needs an fsync, because it has reached a conf change that
+    /// no in-flight write covers.
     pub(crate) fn must_sync_commit(&self) -> bool {
         let written = self.writes.back().map_or(0, |write| write.hard_state.commit);
         let change = self.changes.front();
@@ -191,12 +205,13 @@ impl<S: Storage> Log<S> {
         self.handed
     }
 
-    /// Whether a snapshot is received and not known to be durable.
+    /// Returns whether a received snapshot is not yet known to be durable.
     pub(crate) fn has_snapshot_under_way(&self) -> bool {
         self.base.is_some()
     }
 
-    /// The term of an entry; of index 0 it is 0. Errors as of [`Storage::term`].
+    /// Returns the term of the entry at `index`, or 0 for index 0. Fails with the same errors as
+    /// [`Storage::term`].
     pub(crate) fn term(&self, index: u64) -> Result<u64, StorageError> {
         if index == 0 {
             return Ok(0);
@@ -215,12 +230,11 @@ impl<S: Storage> Log<S> {
         }
     }
 
-    /// The term of the last entry.
     pub(crate) fn last_term(&self) -> Result<u64, StorageError> {
         self.term(self.last_index())
     }
 
-    /// Whether the log has this entry.
+    /// Returns whether the log contains an entry with this index and term.
     pub(crate) fn has(&self, index: u64, term: u64) -> Result<bool, StorageError> {
         match self.term(index) {
             Ok(found) => Ok(found == term),
@@ -229,14 +243,15 @@ impl<S: Storage> Log<S> {
         }
     }
 
-    /// The entries from `low` to `high`, exclusive, as many as fit; at least one. Errors as of [`Storage::entries`].
+    /// Returns the entries in `low..high` that fit in `max_bytes`, but at least one. Fails with the
+    /// same errors as [`Storage::entries`].
     pub(crate) fn entries(
         &self,
         low: u64,
         high: u64,
         max_bytes: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        debug_assert!(low < high && high <= self.last_index() + 1, "{low}..{high} is in the log");
+        debug_assert!(low < high && high <= self.last_index() + 1, "range {low}..{high} is empty or past the end of the log");
         if self.base.is_some_and(|(base, _)| low <= base) {
             return Err(StorageError::Compacted);
         }
@@ -244,7 +259,8 @@ impl<S: Storage> Log<S> {
             return Ok(self.tail_range(low, high, max_bytes));
         }
         let mut entries = self.storage.entries(low, high.min(self.offset), max_bytes)?;
-        // A Ready under way may have replaced entries of the storage only behind `offset`.
+        // In-flight writes only replace entries from `offset` onwards, so the stored entries are
+        // current. Continue with the unstable entries if they fit.
         if self.offset < high && entries.len() as u64 == self.offset - low {
             let cost: usize = entries.iter().map(Entry::cost).sum();
             let left = max_bytes.saturating_sub(cost);
@@ -261,18 +277,18 @@ impl<S: Storage> Log<S> {
         self.tail.range(range.start..range.start + count).cloned().collect()
     }
 
-    /// Appends one entry behind the last.
+    /// Appends an entry to the end of the log.
     pub(crate) fn push(&mut self, entry: Entry) {
-        debug_assert_eq!(entry.index, self.last_index() + 1, "entries have no gaps");
+        debug_assert_eq!(entry.index, self.last_index() + 1, "log indexes must be contiguous");
         if entry.kind == EntryKind::ConfChange {
             self.changes.push_back(entry.index);
         }
         self.tail.push_back(entry);
     }
 
-    /// Takes back everything from `index` on.
+    /// Removes all entries from `index` onwards.
     pub(crate) fn truncate(&mut self, index: u64) {
-        debug_assert!(self.agreed < index, "what is committed stays");
+        debug_assert!(self.agreed < index, "cannot truncate committed entries");
         while self.changes.pop_back_if(|change| index <= *change).is_some() {}
         if index < self.offset {
             self.tail.clear();
@@ -282,7 +298,7 @@ impl<S: Storage> Log<S> {
         }
         let last = index - 1;
         if last < self.handed {
-            sometimes!("raft: a write under way is replaced");
+            sometimes!("raft: in-flight write is truncated");
         }
         self.handed = self.handed.min(last);
         self.persisted = self.persisted.min(last);
@@ -291,8 +307,11 @@ impl<S: Storage> Log<S> {
         }
     }
 
-    /// Replaces everything from the first of `entries` that differs. `entries` follow an entry that the log has.
-    /// Returns the index of a committed entry that one of them contradicts, and then changes nothing.
+    /// Appends the leader's `entries`, first truncating the log at the first conflicting entry. The
+    /// entry that precedes `entries` must match the local log.
+    ///
+    /// If an entry conflicts with a committed entry, returns `Ok(Err(index))` and leaves the log
+    /// unchanged.
     pub(crate) fn merge(&mut self, entries: Vec<Entry>) -> Result<Result<(), u64>, StorageError> {
         let last = self.last_index();
         let mut from = entries.len();
@@ -302,13 +321,13 @@ impl<S: Storage> Log<S> {
                 break;
             }
             if entry.index < self.first_index() {
-                continue; // compacted, so applied, so equal
+                continue; // Compacted entries are committed, so they match.
             }
             if !self.has(entry.index, entry.term)? {
                 if entry.index <= self.agreed {
                     return Ok(Err(entry.index));
                 }
-                sometimes!("raft: a conflict is truncated");
+                sometimes!("raft: conflicting entries truncated");
                 from = at;
                 break;
             }
@@ -324,21 +343,23 @@ impl<S: Storage> Log<S> {
         Ok(Ok(()))
     }
 
-    /// The last index up to `index` whose term is at most `term`, and that term: where a log with `term` at `index`
-    /// may meet this one. Stops at what is compacted, with term 0 for "not known".
+    /// Returns the index and term of the last entry at or before `index` whose term is at most
+    /// `term`. This is the last point at which a log with `term` at `index` can match this one. If
+    /// the search reaches compacted entries, it stops and returns term 0 for unknown.
     pub(crate) fn meet(&self, index: u64, term: u64) -> Result<(u64, u64), StorageError> {
         let mut index = index.min(self.last_index());
         loop {
             match self.term(index) {
                 Ok(found) if found <= term => return Ok((index, found)),
-                Ok(_) => index -= 1, // term(0) is 0, so this ends there at the latest
+                Ok(_) => index -= 1, // Cannot underflow, because `term(0)` is 0.
                 Err(StorageError::Failed(why)) => return Err(StorageError::Failed(why)),
                 Err(StorageError::Compacted | StorageError::Unavailable) => return Ok((index, 0)),
             }
         }
     }
 
-    /// Whether a log that ends so is at least as good as this one (Raft paper, 5.4.1).
+    /// Returns whether a log ending at `last_index` and `last_term` is at least as up to date as
+    /// this one (Raft paper 5.4.1).
     pub(crate) fn is_up_to_date(
         &self,
         last_index: u64,
@@ -348,9 +369,10 @@ impl<S: Storage> Log<S> {
         Ok(own <= (last_term, last_index))
     }
 
-    /// Everything up to `index` is committed. Returns whether [`Log::committed`] has moved; it never goes back.
+    /// Marks all entries up to `index` as committed. Returns whether [`Log::committed`] advanced.
+    /// The commit index never decreases.
     pub(crate) fn commit_to(&mut self, index: u64) -> bool {
-        debug_assert!(index <= self.last_index(), "only what is there is committed");
+        debug_assert!(index <= self.last_index(), "cannot commit past the end of the log");
         self.agreed = self.agreed.max(index);
         let before = self.committed;
         let change = self.changes.front().filter(|_| !mutant!("acts_on_unsynced_change"));
@@ -359,17 +381,18 @@ impl<S: Storage> Log<S> {
         before < self.committed
     }
 
-    /// What is durably known to be committed lets later changes of the members go.
+    /// Records that commit index `index` is durable, which lets `committed` advance past the conf
+    /// changes that it covers.
     fn commit_is_durable(&mut self, index: u64) {
         self.durable_commit = self.durable_commit.max(index);
         while self.changes.pop_front_if(|change| *change <= self.durable_commit).is_some() {}
         self.commit_to(self.agreed);
     }
 
-    /// Puts a snapshot in place of the whole log.
+    /// Replaces the entire log with `snapshot`.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         let (index, term) = (snapshot.meta.index, snapshot.meta.term);
-        debug_assert!(self.agreed < index, "a snapshot is newer than what is committed");
+        debug_assert!(self.agreed < index, "snapshot must be newer than the commit index");
         self.truncate(self.agreed + 1);
         self.changes.clear();
         self.tail.clear();
@@ -377,18 +400,19 @@ impl<S: Storage> Log<S> {
         self.base = Some((index, term));
         self.handed = index;
         (self.agreed, self.committed) = (index, index);
-        // What is handed out for applying is over; the snapshot brings its effects.
+        // The snapshot includes the effects of all entries up to `index`, so they need no delivery.
         self.delivered = index;
         self.held = None;
         self.pending_snapshot = Some(Box::new(snapshot));
     }
 
-    /// Whether there is something to persist that was not handed out.
+    /// Returns whether any entries or a snapshot still have to be submitted to the driver for
+    /// persisting.
     pub(crate) fn has_unhanded(&self) -> bool {
         self.handed < self.last_index() || self.pending_snapshot.is_some()
     }
 
-    /// Hands out what is to be persisted.
+    /// Returns the entries and snapshot to persist next, and marks them as submitted.
     pub(crate) fn hand_out(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
         let snapshot = self.pending_snapshot.take().map(|snapshot| *snapshot);
         let start = (self.handed + 1).saturating_sub(self.offset) as usize;
@@ -397,18 +421,18 @@ impl<S: Storage> Log<S> {
         (entries, snapshot)
     }
 
-    /// Notes that what was just handed out is being made durable.
+    /// Records the in-flight write of Ready `number`, which covers everything submitted so far.
     pub(crate) fn write(&mut self, number: u64, snapshot: u64, hard_state: HardState, since: u64) {
         let last = self.handed;
         self.writes.push_back(Write { number, last, snapshot, hard_state, since });
     }
 
-    /// The oldest write under way.
+    /// Returns the oldest in-flight write.
     pub(crate) fn oldest_write(&self) -> Option<&Write> {
         self.writes.front()
     }
 
-    /// Every write up to `number` is durable.
+    /// Marks all writes up to Ready `number` as durable.
     pub(crate) fn persist(&mut self, number: u64) -> Persisted {
         let mut confirmed = Persisted::default();
         while self.writes.front().is_some_and(|write| write.number <= number) {
@@ -418,7 +442,8 @@ impl<S: Storage> Log<S> {
                 self.base = None;
                 self.applied = self.applied.max(write.snapshot);
             }
-            // A write from before a snapshot that is still under way says nothing about the log behind it.
+            // While a snapshot is unstable, earlier writes refer to the log that it replaced and
+            // must not advance `persisted`.
             if self.base.is_none() {
                 self.persisted = self.persisted.max(write.last);
             }
@@ -434,25 +459,26 @@ impl<S: Storage> Log<S> {
         confirmed
     }
 
-    /// The next committed entries to apply: durable, not handed out before, as many as fit. Nothing if the storage can't
-    /// read them.
+    /// Returns the next committed entries to apply, up to `max_bytes`. Only durable, undelivered
+    /// entries qualify. Returns no entries if the storage read fails.
     pub(crate) fn next_to_deliver(&self, max_bytes: usize) -> Vec<Entry> {
         let Some((low, high)) = self.deliverable() else { return Vec::new() };
         self.entries(low, high + 1, max_bytes).unwrap_or_default()
     }
 
-    /// The next `count` entries are handed out. The one at `held` and those behind it are not, for now.
+    /// Marks the next `count` entries as delivered. If `held` is set, holds back that entry and all
+    /// later ones.
     pub(crate) fn deliver(&mut self, count: usize, held: Option<u64>) {
         self.delivered += count as u64;
         self.held = held;
     }
 
-    /// The entry that was held goes on.
+    /// Releases the held-back entry for delivery.
     pub(crate) fn release(&mut self) {
         self.held = None;
     }
 
-    /// The first and the last entry that may be handed out for applying.
+    /// Returns the inclusive index range that can be delivered for applying, if any.
     pub(crate) fn deliverable(&self) -> Option<(u64, u64)> {
         let high = match mutant!("apply_before_persist") {
             true => self.committed,
@@ -462,26 +488,26 @@ impl<S: Storage> Log<S> {
         (self.delivered < high).then_some((self.delivered + 1, high))
     }
 
-    /// The entry that waits until it may be handed out.
+    /// Returns the index of the held-back entry that removes this node, if any.
     pub(crate) fn held(&self) -> Option<u64> {
         self.held
     }
 
-    /// Hands the last of the delivered entries out again: a bug that tests must find.
+    /// Causes the last delivered entry to be delivered again. Used only by a mutant.
     pub(crate) fn deliver_again(&mut self) {
         self.delivered -= 1;
     }
 
-    /// The owner has applied everything up to `index`.
+    /// Records that the driver has applied all entries up to `index`.
     ///
     /// # Panics
-    /// If it was not handed out for that.
+    /// Panics if `index` has not been delivered.
     pub(crate) fn apply_to(&mut self, index: u64) {
-        assert!(index <= self.delivered, "only what was handed out is applied");
+        assert!(index <= self.delivered, "cannot apply an entry that was not delivered");
         self.applied = self.applied.max(index);
     }
 
-    /// Gives memory back that an idle group does not need: what has nothing in it, and room for more than `kept`.
+    /// Frees empty buffers whose capacity exceeds `max_capacity`, to save memory in idle groups.
     pub(crate) fn shrink(&mut self, kept: usize) {
         if self.tail.is_empty() && kept < self.tail.capacity() {
             self.tail = VecDeque::new();

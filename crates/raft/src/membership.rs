@@ -1,80 +1,85 @@
-//! Who is in the group, and how that changes (Raft paper, section 6; thesis, chapter 4).
+//! Group configurations and conf changes (Raft paper, section 6; thesis, chapter 4).
 //!
-//! A change takes effect at a node when the node **applies** it, not when it appends it (the thesis does the latter).
-//! That is safe because of three rules, which the node keeps:
-//! - at most one change is under way: the next is proposed when the last is applied by the leader, and none before the
-//!   leader has applied the first entry of its term (Ongaro, "bug in single-server membership changes", 2015);
-//! - nobody campaigns while it has a committed change that it has not applied;
-//! - a log that has two changes proves that all but the last of them are committed.
+//! As in etcd, a conf change takes effect when a node **applies** it. In the thesis, it takes
+//! effect when it is appended. Three rules make the apply-time approach safe:
 //!
-//! One voter at a time may change in a single step. Everything else goes through a **joint** state, in which both the
-//! old and the new voters must agree, and which a second, empty change leaves.
+//! - At most one conf change is pending. The leader proposes one only after applying both the
+//!   previous conf change and the first entry of its own term (Ongaro, "bug in single-server
+//!   membership changes", 2015).
+//! - A node does not campaign while it has a committed conf change that it has not applied.
+//! - If a log contains several conf changes, all but the last are treated as committed.
 //!
-//! Applying is total and deterministic: a change that makes no sense changes nothing, at every node alike.
+//! A **simple** change affects one member and takes effect in one step. Any larger change enters a
+//! **joint** configuration, in which decisions need a majority of both the old and the new voters.
+//! A second, empty change leaves the joint configuration.
+//!
+//! Applying a conf change is deterministic and cannot fail. Every node ignores an invalid change in
+//! the same way.
 
 use bytes::Bytes;
 use types::codec::{DecodeError, Reader, Writer};
 
-/// The members of a group. Lists are sorted and have no id twice.
+/// The configuration (membership) of a group. Each list is sorted and has no duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ConfState {
-    /// Who votes; in a joint state, the new voters.
+    /// The voters. In a joint configuration, these are the incoming voters.
     pub voters: Vec<u64>,
-    /// In a joint state, the old voters; otherwise empty.
+    /// The outgoing voters of a joint configuration. Empty otherwise.
     pub voters_outgoing: Vec<u64>,
-    /// Who gets the log and does not vote.
+    /// The learners, which receive the log but do not vote.
     pub learners: Vec<u64>,
-    /// Old voters that become learners when the joint state ends.
+    /// Outgoing voters that become learners when the group leaves the joint configuration.
     pub learners_next: Vec<u64>,
-    /// Whether the leader leaves the joint state by itself.
+    /// Whether the leader automatically proposes leaving the joint configuration.
     pub auto_leave: bool,
 }
 
-/// A change of the members; the data of an entry of kind [`ConfChange`](crate::EntryKind::ConfChange).
+/// A membership change. This is the payload of a [`ConfChange`](crate::EntryKind::ConfChange)
+/// entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChange {
-    /// By a single step or by a joint state.
+    /// Whether and how the change uses joint consensus.
     pub transition: Transition,
-    /// What changes; nothing: leaves the joint state.
+    /// The per-member changes. An empty list leaves the joint configuration.
     pub changes: Vec<ConfChangeSingle>,
-    /// For the owner. The core never looks inside.
+    /// Driver-defined data, opaque to the core.
     pub context: Bytes,
 }
 
-/// How a change is made.
+/// How a conf change uses joint consensus.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// One change: a single step. More: like `JointImplicit`.
+    /// Uses a simple change for one member, and behaves like `JointImplicit` for several.
     #[default]
     Auto,
-    /// Through a joint state, which the leader leaves by itself.
+    /// Enters a joint configuration, which the leader leaves automatically.
     JointImplicit,
-    /// Through a joint state, which lasts until an empty change is proposed.
+    /// Enters a joint configuration, which lasts until the driver proposes an empty change.
     JointExplicit,
 }
 
-/// One member's change.
+/// A change to a single member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConfChangeSingle {
-    /// What changes.
+    /// The type of change.
     pub kind: ConfChangeKind,
-    /// Whose; 0 is nobody, and changes nothing.
+    /// The id of the affected node. A change with id 0 is ignored.
     pub id: u64,
 }
 
-/// What changes for a member. A change to what it is already changes nothing.
+/// The type of change to a member. It has no effect if the member is already in the target state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ConfChangeKind {
-    /// It votes from now on.
+    /// Adds a voter, or promotes a learner.
     AddVoter,
-    /// It gets the log and does not vote.
+    /// Adds a learner, or demotes a voter.
     AddLearner,
-    /// It is out.
+    /// Removes the node from the group.
     Remove,
 }
 
 impl ConfState {
-    /// A group of voters alone.
+    /// Creates a configuration with the given voters and no learners.
     pub fn of_voters(voters: impl IntoIterator<Item = u64>) -> ConfState {
         let mut conf = ConfState::default();
         for id in voters {
@@ -83,27 +88,27 @@ impl ConfState {
         conf
     }
 
-    /// Whether two sets of voters have to agree.
+    /// Returns whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// Whether the node votes, in one of the two sets.
+    /// Returns whether `id` is an incoming or outgoing voter.
     pub fn is_voter(&self, id: u64) -> bool {
         contains(&self.voters, id) || contains(&self.voters_outgoing, id)
     }
 
-    /// Whether the node gets the log without a vote.
+    /// Returns whether `id` is a learner.
     pub fn is_learner(&self, id: u64) -> bool {
         contains(&self.learners, id)
     }
 
-    /// Whether the node is in the group.
+    /// Returns whether `id` is a voter or a learner.
     pub fn contains(&self, id: u64) -> bool {
         self.is_voter(id) || self.is_learner(id)
     }
 
-    /// All members, in order, each once.
+    /// Returns the ids of all voters and learners, sorted and without duplicates.
     pub fn members(&self) -> Vec<u64> {
         let mut members = self.voters.clone();
         for &id in self.voters_outgoing.iter().chain(&self.learners) {
@@ -112,38 +117,38 @@ impl ConfState {
         members
     }
 
-    /// Whether this can be the members of a group that has any. Errors name the rule that is broken.
+    /// Checks that this is a valid, non-empty configuration. The error describes the violation.
     pub fn check(&self) -> Result<(), &'static str> {
         let lists = [&self.voters, &self.voters_outgoing, &self.learners, &self.learners_next];
         if lists.iter().any(|list| list.windows(2).any(|pair| pair[1] <= pair[0])) {
-            return Err("members are sorted, each once");
+            return Err("member ids are unsorted or contain duplicates");
         }
         if lists.iter().any(|list| list.contains(&0)) {
-            return Err("no member has id 0");
+            return Err("member id must not be 0");
         }
         if self.voters.is_empty() {
-            return Err("a group has a voter");
+            return Err("configuration has no voters");
         }
         if self.learners.iter().any(|&id| self.is_voter(id)) {
-            return Err("a learner is no voter");
+            return Err("a node is both a learner and a voter");
         }
         let next_votes =
             |id: &u64| contains(&self.voters_outgoing, *id) && !contains(&self.voters, *id);
         if !self.learners_next.iter().all(next_votes) {
-            return Err("who becomes a learner was a voter, and is none of the new ones");
+            return Err("learners_next contains a node that is not an outgoing-only voter");
         }
         if self.auto_leave && !self.is_joint() {
-            return Err("only a joint state is left");
+            return Err("auto_leave is set outside a joint configuration");
         }
         Ok(())
     }
 
-    /// The members after `change`. Errors say why it makes no sense from here.
+    /// Returns the configuration that results from `change`, or the reason the change is invalid.
     pub fn after(&self, change: &ConfChange) -> Result<ConfState, &'static str> {
         let mut next = self.clone();
         if change.changes.is_empty() {
             if !self.is_joint() {
-                return Err("there is no joint state to leave");
+                return Err("cannot leave a non-joint configuration");
             }
             next.voters_outgoing.clear();
             for id in std::mem::take(&mut next.learners_next) {
@@ -153,20 +158,20 @@ impl ConfState {
             return Ok(next);
         }
         if self.is_joint() {
-            return Err("a joint state must be left first");
+            return Err("configuration is already joint; leave it first");
         }
         if change.is_joint() {
             next.voters_outgoing = self.voters.clone();
             next.auto_leave = change.transition != Transition::JointExplicit;
             if self.voters.is_empty() {
-                return Err("a group without voters has nobody to agree");
+                return Err("cannot enter a joint configuration without voters");
             }
         }
         for single in change.changes.iter().filter(|single| single.id != 0) {
             next.make(*single);
         }
         if change.is_joint() && next.voters.is_empty() {
-            return Err("a group keeps a voter");
+            return Err("cannot remove the last voter");
         }
         Ok(next)
     }
@@ -181,7 +186,8 @@ impl ConfState {
             }
             ConfChangeKind::AddLearner => {
                 remove(&mut self.voters, id);
-                // Who still votes in the old set becomes a learner when that set is gone.
+                // An outgoing voter becomes a learner only when the group leaves the joint
+                // configuration.
                 match contains(&self.voters_outgoing, id) {
                     true => insert(&mut self.learners_next, id),
                     false => insert(&mut self.learners, id),
@@ -197,17 +203,17 @@ impl ConfState {
 }
 
 impl ConfChange {
-    /// One member's change, by a single step.
+    /// Creates a simple (non-joint) change to one member.
     pub fn single(kind: ConfChangeKind, id: u64) -> ConfChange {
         ConfChange { changes: vec![ConfChangeSingle { kind, id }], ..ConfChange::default() }
     }
 
-    /// The change that leaves a joint state.
+    /// Creates the empty change that leaves a joint configuration.
     pub fn leave() -> ConfChange {
         ConfChange::default()
     }
 
-    /// Whether the change goes through a joint state.
+    /// Returns whether this change enters a joint configuration.
     pub fn is_joint(&self) -> bool {
         match self.transition {
             Transition::Auto => 1 < self.changes.len(),
@@ -215,8 +221,9 @@ impl ConfChange {
         }
     }
 
-    /// The bytes of an entry: `version u8 = 1 | transition u8 | n u32 | n × (kind u8, id u64) | context`, big-endian,
-    /// the context with its length before it.
+    /// Encodes the change as
+    /// `version u8 = 1 | transition u8 | n u32 | n × (kind u8, id u64) | context`, big-endian. The
+    /// context is length-prefixed.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u8(1).u8(match self.transition {
@@ -224,7 +231,7 @@ impl ConfChange {
             Transition::JointImplicit => 1,
             Transition::JointExplicit => 2,
         });
-        writer.u32(u32::try_from(self.changes.len()).expect("a change is of few members"));
+        writer.u32(u32::try_from(self.changes.len()).expect("change count should fit in u32"));
         for single in &self.changes {
             writer.u8(match single.kind {
                 ConfChangeKind::AddVoter => 0,
@@ -237,7 +244,7 @@ impl ConfChange {
         Bytes::from(writer.finish())
     }
 
-    /// Reads what [`ConfChange::encode`] has written.
+    /// Decodes the output of [`ConfChange::encode`].
     pub fn decode(bytes: &[u8]) -> Result<ConfChange, DecodeError> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
@@ -248,7 +255,7 @@ impl ConfChange {
             0 => Transition::Auto,
             1 => Transition::JointImplicit,
             2 => Transition::JointExplicit,
-            _ => return Err(DecodeError::Invalid("transition")),
+            _ => return Err(DecodeError::Invalid("conf change transition")),
         };
         let count = reader.u32()?;
         let mut changes = Vec::new();
@@ -257,20 +264,20 @@ impl ConfChange {
                 0 => ConfChangeKind::AddVoter,
                 1 => ConfChangeKind::AddLearner,
                 2 => ConfChangeKind::Remove,
-                _ => return Err(DecodeError::Invalid("kind of change")),
+                _ => return Err(DecodeError::Invalid("conf change kind")),
             };
             changes.push(ConfChangeSingle { kind, id: reader.u64()? });
         }
         let context = Bytes::copy_from_slice(reader.bytes()?);
         match reader.remaining() {
             0 => Ok(ConfChange { transition, changes, context }),
-            _ => Err(DecodeError::Invalid("end of a change of members")),
+            _ => Err(DecodeError::Invalid("end of conf change: trailing bytes")),
         }
     }
 }
 
 fn contains(sorted: &[u64], id: u64) -> bool {
-    // Groups have three or five members: looking at each is faster than a binary search.
+    // Groups usually have three or five members, so a linear scan beats a binary search.
     sorted.contains(&id)
 }
 
@@ -304,7 +311,7 @@ mod tests {
         assert_eq!((&joint.learners[..], &joint.learners_next[..]), (&[][..], &[2][..]));
         assert!(joint.auto_leave && joint.check().is_ok());
         assert_eq!(joint.members(), [1, 2, 3, 4]);
-        assert!(joint.after(&ConfChange::single(AddVoter, 5)).is_err(), "one thing at a time");
+        assert!(joint.after(&ConfChange::single(AddVoter, 5)).is_err(), "changes must be rejected while the configuration is joint");
 
         let left = joint.after(&ConfChange::leave()).unwrap();
         assert_eq!((&left.voters[..], &left.learners[..]), (&[3, 4][..], &[2][..]));
@@ -341,7 +348,7 @@ mod tests {
             let bytes = change.encode();
             assert_eq!(ConfChange::decode(&bytes), Ok(change));
             for end in 0..bytes.len() {
-                assert!(ConfChange::decode(&bytes[..end]).is_err(), "cut at {end}");
+                assert!(ConfChange::decode(&bytes[..end]).is_err(), "truncated to {end} bytes");
             }
             let mut longer = bytes.to_vec();
             longer.push(0);

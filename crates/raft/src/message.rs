@@ -1,145 +1,158 @@
-//! What the nodes of a group say to each other.
+//! The messages exchanged between the nodes of a group.
 //!
-//! A message carries the term of its sender: a receiver that is behind catches up, one that is ahead says so. Messages
-//! may be lost, doubled, delayed and reordered at will. They must not be forged or damaged: who carries them protects
-//! them with a checksum. What no correct peer sends is refused by [`Message::check`] and by the state it meets.
+//! Each message carries the sender's term. A receiver with a lower term adopts it, and a receiver
+//! with a higher term responds with its own. Messages may be lost, duplicated, delayed or
+//! reordered. They must not be forged or corrupted, so the transport protects them with a checksum.
+//! A message that no correct peer would send is rejected, either by [`Message::check`] or by a
+//! check against the receiver's state.
 
 use crate::{
     entry::{Entry, NUMBER_MAX, Snapshot},
     error::Error,
 };
 
-/// A message from one node of a group to another.
+/// A message between two nodes of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The sender.
+    /// The id of the sending node.
     pub from: u64,
-    /// The receiver.
+    /// The id of the receiving node.
     pub to: u64,
-    /// The sender's term; of a pre-vote, the term that is asked for.
+    /// The sender's term. A pre-vote request or grant carries the future term of the election
+    /// instead.
     pub term: u64,
-    /// What is said.
+    /// The message type and payload.
     pub body: MessageBody,
 }
 
-/// What a message says.
+/// The type and payload of a [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MessageBody {
-    /// Entries for a follower, or none: then it carries the commit index, or asks where the logs meet.
+    /// Replicates entries to a follower (AppendEntries). An empty append updates the commit index
+    /// or probes for the match index.
     Append {
-        /// The index before the first entry.
+        /// The index of the entry that precedes `entries`.
         index: u64,
         /// The term of the entry at `index`.
         log_term: u64,
-        /// Entries from `index + 1` on, without gaps.
+        /// Contiguous entries, starting at `index + 1`.
         entries: Vec<Entry>,
-        /// The leader's commit index; it may be beyond the entries.
+        /// The leader's commit index, which may be past the last of `entries`.
         commit: u64,
     },
-    /// The answer to an append or a snapshot, sent when everything up to `index` is durable.
+    /// The response to an append or a snapshot. It is sent once all entries up to `index` are
+    /// durable.
     AppendResponse {
-        /// Accepted: the follower has the leader's log up to here. Rejected: the `index` of the append.
+        /// On success, the last index at which the follower's log matches the leader's. On
+        /// rejection, the `index` of the rejected append.
         index: u64,
         /// The follower's commit index.
         commit: u64,
-        /// Why it was rejected: the logs do not meet at `index`.
+        /// Set if the append was rejected, usually because the logs do not match at `index`.
         reject: Option<RejectHint>,
     },
-    /// Asks for a vote (RequestVote).
+    /// Requests a vote (RequestVote).
     Vote {
-        /// The candidate's last index.
+        /// The index of the candidate's last entry.
         last_index: u64,
-        /// The term of that entry.
+        /// The term of the candidate's last entry.
         last_term: u64,
-        /// The last entry that the candidate knows to be committed. A voter that has it need not learn that from a
-        /// leader: it may be the change of the members that lets it lead.
+        /// The candidate's commit index. A voter that has this entry can commit it without a
+        /// leader. The entry may be the conf change that the voter needs in order to win an
+        /// election.
         commit: u64,
-        /// The term of that entry.
+        /// The term of the entry at `commit`.
         commit_term: u64,
-        /// The old leader has asked for this election: a voter that still hears from it may vote.
+        /// Whether the election is part of a leader transfer. If so, a voter may vote even though
+        /// it has recently heard from the leader.
         transfer: bool,
     },
-    /// The answer to a vote.
+    /// The response to a vote request.
     VoteResponse {
-        /// Whether the vote is given.
+        /// Whether the vote was granted.
         granted: bool,
     },
-    /// Asks whether a vote would be given in `Message::term`; nobody's state changes (thesis 9.6).
+    /// Asks whether the receiver would grant a vote in `Message::term`. Neither node's term or vote
+    /// changes (thesis 9.6).
     PreVote {
-        /// The candidate's last index.
+        /// The index of the pre-candidate's last entry.
         last_index: u64,
-        /// The term of that entry.
+        /// The term of the pre-candidate's last entry.
         last_term: u64,
-        /// As of a vote.
+        /// The pre-candidate's commit index, used as in [`MessageBody::Vote`].
         commit: u64,
-        /// The term of that entry.
+        /// The term of the entry at `commit`.
         commit_term: u64,
     },
-    /// The answer to a pre-vote. Granted: in the term that was asked for. Refused: in the term of the voter.
+    /// The response to a pre-vote request. A grant carries the requested term, and a rejection
+    /// carries the voter's term.
     PreVoteResponse {
-        /// Whether the vote would be given.
+        /// Whether the vote would be granted.
         granted: bool,
     },
-    /// Said with a refusal of a vote: the entry with these two numbers is committed. It is to the candidate what the
-    /// commit index of its request is to the voter.
+    /// Tells a rejected candidate that the entry with this index and term is committed. This is the
+    /// counterpart of the commit index in a vote request.
     Committed {
-        /// The index of the entry: the last that is committed, or the candidate's last one if that is before it.
+        /// The lower of the voter's commit index and the candidate's last index.
         index: u64,
-        /// Its term.
+        /// The term of the voter's entry at `index`.
         term: u64,
     },
-    /// The leader is there.
+    /// A heartbeat from the leader.
     Heartbeat {
-        /// What the follower may commit: never beyond what the leader knows it to have.
+        /// The index that the follower may commit. It never exceeds the follower's match index.
         commit: u64,
-        /// Numbers the rounds of a leader's term. Reads and the lease rest on the answers to a round.
+        /// The sequence number of this heartbeat round within the leader's term. Responses to a
+        /// round confirm reads and extend the lease.
         round: u64,
     },
-    /// The answer to a heartbeat; round 0 answers one of an older term.
+    /// The response to a heartbeat. Round 0 is used to respond to a heartbeat from a stale term.
     HeartbeatResponse {
-        /// The round of the heartbeat.
+        /// The heartbeat round being acknowledged.
         round: u64,
     },
-    /// A snapshot in place of entries that the leader does not have any more.
+    /// A snapshot for a follower that needs entries that the leader has compacted.
     Snapshot(Box<Snapshot>),
-    /// The leader asks its successor to campaign at once (thesis 3.10).
+    /// Tells the target of a leader transfer to campaign immediately (thesis 3.10).
     TimeoutNow,
     /// A follower asks the leader to transfer its leadership to `target`.
     TransferLeader {
-        /// Who is to lead.
+        /// The node that should become leader.
         target: u64,
     },
     /// A follower asks the leader for a read index (thesis 6.4).
     ReadIndex {
-        /// The follower's own number of this attempt; never used twice, not even after a restart.
+        /// The request id, chosen by the follower. Ids are not reused, even across restarts.
         id: u64,
     },
-    /// The answer to that.
+    /// The leader's response to a read index request.
     ReadIndexResponse {
-        /// The number of the attempt.
+        /// The id of the request.
         id: u64,
-        /// What must be applied before the read; `None` if the leader can't tell yet.
+        /// The index that must be applied before serving the read, or `None` if the leader rejected
+        /// the request.
         index: Option<u64>,
     },
 }
 
-/// Where the logs of a leader and a follower may meet, as the follower sees it.
+/// A follower's hint about the last position at which its log may match the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RejectHint {
-    /// The last index at which the follower's term is not above the term that was asked for.
+    /// The last index, up to the rejected one, whose term in the follower's log is at most the
+    /// append's `log_term`.
     pub index: u64,
-    /// The follower's term there.
+    /// The term of the follower's entry at `index`.
     pub term: u64,
 }
 
 impl RejectHint {
-    /// The follower knows no members, and takes only a snapshot: what is in the log says how the members have changed
-    /// and not who they were at its beginning.
+    /// The hint sent by a follower that has no configuration and therefore needs a snapshot. The
+    /// log records only conf changes, not the initial configuration.
     pub const NEEDS_SNAPSHOT: RejectHint = RejectHint { index: 0, term: NUMBER_MAX };
 }
 
 impl MessageBody {
-    /// The name of the kind, for traces and metrics.
+    /// Returns the name of the message type, for traces and metrics.
     pub fn name(&self) -> &'static str {
         match self {
             MessageBody::Append { .. } => "Append",
@@ -159,7 +172,7 @@ impl MessageBody {
         }
     }
 
-    /// Whether only a leader of the message's term sends it.
+    /// Returns whether only the leader of the message's term sends this message type.
     pub fn is_from_leader(&self) -> bool {
         matches!(
             self,
@@ -173,17 +186,19 @@ impl MessageBody {
 }
 
 impl Message {
-    /// Whether the message can come from a correct peer at all, whatever the state of the receiver is. Errors are
-    /// [`Error::Malformed`] with the rule that is broken.
+    /// Checks that the message is well formed, independently of the receiver's state.
+    ///
+    /// # Errors
+    /// Returns [`Error::Malformed`] with a description of the violation.
     pub fn check(&self) -> Result<(), Error> {
         if self.from == 0 || self.to == 0 {
-            return Err(Error::Malformed("a message has a sender and a receiver"));
+            return Err(Error::Malformed("sender or recipient id is 0"));
         }
         if self.from == self.to {
-            return Err(Error::Malformed("nobody sends messages to itself"));
+            return Err(Error::Malformed("sender and recipient are the same node"));
         }
         if self.term == 0 || NUMBER_MAX < self.term {
-            return Err(Error::Malformed("terms are from 1 to NUMBER_MAX"));
+            return Err(Error::Malformed("term is outside 1..=NUMBER_MAX"));
         }
         match &self.body {
             MessageBody::Append { index, log_term, entries, commit } => {
@@ -197,18 +212,18 @@ impl Message {
             | MessageBody::PreVote { last_index, last_term, commit, commit_term } => {
                 check_numbers(&[*last_index, *last_term, *commit_term])?;
                 if self.term < *last_term {
-                    return Err(Error::Malformed("a candidate's log has no terms above its own"));
+                    return Err(Error::Malformed("candidate's last log term exceeds the message term"));
                 }
                 match commit <= last_index {
                     true => Ok(()),
-                    false => Err(Error::Malformed("a candidate has what it knows to be committed")),
+                    false => Err(Error::Malformed("candidate's commit index exceeds its last index")),
                 }
             }
             MessageBody::Committed { index, term } => {
                 check_numbers(&[*index])?;
                 match 0 < *index && 0 < *term && *term <= self.term {
                     true => Ok(()),
-                    false => Err(Error::Malformed("committed entries are of this term or before")),
+                    false => Err(Error::Malformed("committed entry has index 0, term 0 or a term above the message term")),
                 }
             }
             MessageBody::Heartbeat { commit, round } => check_numbers(&[*commit, *round]),
@@ -218,7 +233,7 @@ impl Message {
                 check_numbers(&[meta.index, meta.term])?;
                 if meta.index == 0 || meta.term == 0 || self.term < meta.term {
                     return Err(Error::Malformed(
-                        "a snapshot is of an entry of this term or before",
+                        "snapshot has index 0, term 0 or a term above the message term",
                     ));
                 }
                 meta.conf.check().map_err(Error::Malformed)
@@ -241,17 +256,17 @@ impl Message {
     ) -> Result<(), Error> {
         check_numbers(&[index, commit])?;
         if (index == 0) != (log_term == 0) {
-            return Err(Error::Malformed("index 0 and term 0 are before the log, together"));
+            return Err(Error::Malformed("append has only one of index and log_term set to 0"));
         }
         let (mut last_index, mut last_term) = (index, log_term);
         for entry in entries {
             if entry.index != last_index + 1 || entry.term == 0 || entry.term < last_term {
-                return Err(Error::Malformed("indexes have no gaps and terms do not fall"));
+                return Err(Error::Malformed("append entries have an index gap, term 0 or a decreasing term"));
             }
             (last_index, last_term) = (entry.index, entry.term);
         }
         if self.term < last_term {
-            return Err(Error::Malformed("a leader's log has no terms above its own"));
+            return Err(Error::Malformed("append has a log term above the message term"));
         }
         check_numbers(&[last_index])
     }
@@ -260,6 +275,6 @@ impl Message {
 fn check_numbers(numbers: &[u64]) -> Result<(), Error> {
     match numbers.iter().all(|&number| number <= NUMBER_MAX) {
         true => Ok(()),
-        false => Err(Error::Malformed("indexes, terms and rounds are at most NUMBER_MAX")),
+        false => Err(Error::Malformed("index, term or round exceeds NUMBER_MAX")),
     }
 }

@@ -1,39 +1,38 @@
-//! Known bugs of this field that the feature `mutants` can bring back, each with what it breaks. A test suite is worth
-//! what it finds of these; the simulator must find them all.
+//! Mutants: well-known Raft bugs that the `mutants` feature can inject. They measure how effective
+//! the tests are. The simulator must detect every one of them.
 
-/// The name of each switch, and the promise that it breaks. One at a time is switched on with
-/// `types::marks::set_mutant`.
+/// The name and description of each mutant. Enable one at a time with `types::marks::set_mutant`.
 pub const MUTANTS: &[(&str, &str)] = &[
     (
         "acts_on_unsynced_change",
-        "who is removed is gone for good, and those who stay forget that it was",
+        "a removed node is destroyed while the remaining nodes can still forget the removal",
     ),
     (
         "append_skips_prev_check",
-        "a follower appends behind an entry that differs from the leader's",
+        "a follower accepts an append whose previous entry does not match",
     ),
-    ("apply_before_persist", "committed entries are applied before they are durable here"),
-    ("campaign_with_unapplied_conf", "a candidate counts votes among members that are out of date"),
-    ("commit_beyond_match", "a follower commits entries that the append did not confirm"),
-    ("commit_older_term_by_counting", "an entry of an older term commits by being on a majority"),
-    ("conf_change_applied_twice", "a change of the members is handed out for applying twice"),
-    ("heartbeat_commits_unmatched", "a heartbeat commits entries that the leader does not know of"),
-    ("ignore_vote_persistence", "a vote is forgotten by a restart"),
-    ("joint_needs_one_majority_only", "in a joint state the new voters decide alone"),
-    ("leader_counts_unsynced", "a leader counts entries that its own disk does not have"),
-    ("leader_stops_for_the_silent", "nobody can write while one who is dead is asked to lead"),
-    ("learner_counts_in_quorum", "learners vote and count for commitment"),
-    ("lease_from_the_answer", "a lease is counted from the answers and not from the sending"),
-    ("lease_kept_on_transfer", "a leader keeps its lease while another is asked to campaign"),
-    ("no_log_truncation_on_conflict", "entries that conflict with the leader's stay"),
-    ("pre_vote_persists_term", "a pre-vote raises the term"),
-    ("read_before_first_commit", "a new leader answers reads before it knows what is committed"),
-    ("refusals_say_nothing", "who is left alone by a change of the members does not learn of it"),
-    ("restart_forgets_promise", "a restarted node votes though a lease rests on its promise"),
-    ("send_before_sync", "answers and votes leave before the disk has them"),
-    ("snapshot_keeps_old_conf", "the members of a snapshot are not taken over"),
-    ("stale_read_ack_counts", "an answer to an earlier round confirms a later read"),
-    ("two_conf_changes_at_once", "a change of the members is proposed while another is under way"),
-    ("vote_for_any_log", "a vote is given to a candidate that lacks entries"),
-    ("vote_twice", "two candidates get a vote in one term"),
+    ("apply_before_persist", "committed entries are applied before they are locally durable"),
+    ("campaign_with_unapplied_conf", "a candidate counts votes in an outdated configuration"),
+    ("commit_beyond_match", "a follower commits entries past the end of the append"),
+    ("commit_older_term_by_counting", "an entry from an older term is committed by counting replicas"),
+    ("conf_change_applied_twice", "a conf change is delivered for applying twice"),
+    ("heartbeat_commits_unmatched", "a heartbeat commits entries past the follower's match index"),
+    ("ignore_vote_persistence", "a vote is lost on restart"),
+    ("joint_needs_one_majority_only", "a joint configuration needs only a majority of the incoming voters"),
+    ("leader_counts_unsynced", "a leader counts its own unpersisted entries towards the quorum"),
+    ("leader_stops_for_the_silent", "a leader blocks proposals during a transfer to an unresponsive node"),
+    ("learner_counts_in_quorum", "learners count towards the quorum"),
+    ("lease_from_the_answer", "a lease starts when the responses arrive, not when the round was sent"),
+    ("lease_kept_on_transfer", "a leader keeps its lease after sending TimeoutNow"),
+    ("no_log_truncation_on_conflict", "a follower keeps entries that conflict with the leader's log"),
+    ("pre_vote_persists_term", "a pre-vote increments the term"),
+    ("read_before_first_commit", "a new leader serves reads before committing an entry in its term"),
+    ("refusals_say_nothing", "vote rejections omit the commit index, so the last voter never learns of a conf change"),
+    ("restart_forgets_promise", "a restarted node votes while a lease still depends on its promise not to"),
+    ("send_before_sync", "responses and votes are sent before they are persisted"),
+    ("snapshot_keeps_old_conf", "restoring a snapshot keeps the old configuration"),
+    ("stale_read_ack_counts", "a response to an earlier heartbeat round confirms a later read"),
+    ("two_conf_changes_at_once", "a conf change is proposed while another is pending"),
+    ("vote_for_any_log", "a vote is granted to a candidate whose log is not up to date"),
+    ("vote_twice", "a node votes for two candidates in one term"),
 ];

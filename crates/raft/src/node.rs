@@ -1,6 +1,8 @@
-//! The verbs of a node: everything that an owner may tell it. Each ends with a check of the invariants.
+//! The [`Node`] type and its main entry points. Operations that change the node end with an
+//! invariant check.
 //!
-//! What a verb means lies with its topic: elections in election.rs, and so on. Here is who gets what.
+//! This module dispatches inputs. The protocol logic is in the topic modules, such as `election.rs`
+//! and `replication.rs`.
 
 use bytes::Bytes;
 use types::marks::sometimes;
@@ -20,14 +22,14 @@ use crate::{
     transfer::Transfer,
 };
 
-/// Random numbers for election timeouts. Injected, so that a run can be repeated.
+/// A source of random numbers for election timeouts. It is injected so that runs are reproducible.
 pub trait Rng {
-    /// A number of `low .. high`; `low < high`.
+    /// Returns a random number in `low..high`. Requires `low < high`.
     fn range(&mut self, low: u32, high: u32) -> u32;
 }
 
-/// One node of a Raft group. It does nothing by itself: the owner calls its verbs and performs what
-/// [`Node::ready`] says.
+/// A node in a Raft group. It is passive: the driver feeds it inputs and carries out the work
+/// returned by [`Node::ready`].
 #[derive(Debug)]
 pub struct Node<S, R> {
     pub(crate) config: Config,
@@ -35,47 +37,48 @@ pub struct Node<S, R> {
     pub(crate) log: Log<S>,
     pub(crate) conf: ConfState,
     pub(crate) term: u64,
-    /// Whom it voted for in `term`; 0 is nobody.
+    /// The candidate that this node voted for in `term`, or 0 if none.
     pub(crate) vote: u64,
-    /// Who leads in `term`; 0 is nobody known.
+    /// The leader of `term`, or 0 if unknown.
     pub(crate) leader: u64,
     pub(crate) role: Role,
 
-    /// Ticks since the start.
+    /// The number of ticks since the node was created.
     pub(crate) now: u64,
-    /// Ticks since it last had a reason not to campaign.
+    /// Ticks since the election timer was last reset.
     pub(crate) election_elapsed: u32,
-    /// After how many of them it campaigns.
+    /// The randomized election timeout. The node campaigns when `election_elapsed` reaches it.
     pub(crate) election_timeout: u32,
-    /// Ticks since a leader was last heard of, whichever. While that is less than an election timeout, this node has
-    /// promised not to vote: leases rest on it, so nothing but time ends it.
+    /// Ticks since the last message from any leader. While this is below `election_ticks`, the node
+    /// has promised not to vote. Leases depend on that promise, so it ends only with time and not
+    /// with a term change.
     pub(crate) leader_silent: u32,
 
-    /// The last entry of which another node has said that it is committed.
+    /// The highest commit index reported by another node.
     pub(crate) told_commit: u64,
 
-    /// Requests for a read index that the leader was asked for.
+    /// Read index requests that were forwarded to the leader and await a response.
     pub(crate) forwarded: Vec<Forwarded>,
-    /// The next number of such a request.
+    /// The id for the next forwarded read index request.
     pub(crate) next_read_id: u64,
 
     pub(crate) messages: Vec<Message>,
     pub(crate) messages_after_persist: Vec<Message>,
     pub(crate) reads: Vec<ReadState>,
     pub(crate) reads_refused: Vec<u64>,
-    /// The number of the last Ready.
+    /// The sequence number of the last Ready.
     pub(crate) ready_number: u64,
-    /// What the last Readies have said.
+    /// The hard state and role most recently returned in a Ready.
     pub(crate) said_hard_state: HardState,
     pub(crate) said_role: RoleState,
     #[cfg_attr(
         not(any(debug_assertions, feature = "sim")),
-        expect(dead_code, reason = "empty then")
+        expect(dead_code, reason = "only read when invariant checks are compiled in")
     )]
     pub(crate) audit: Audit,
 }
 
-/// A follower's request for a read index.
+/// A read index request that a follower has forwarded to the leader.
 #[derive(Debug)]
 pub(crate) struct Forwarded {
     pub(crate) id: u64,
@@ -83,89 +86,95 @@ pub(crate) struct Forwarded {
     pub(crate) since: u64,
 }
 
-/// What a node believes at the moment, for people, metrics and schedulers.
+/// A point-in-time view of a node's state, for diagnostics, metrics and scheduling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Its id.
+    /// The node id.
     pub id: u64,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// Whom it voted for in that term; 0 is nobody.
+    /// The candidate that the node voted for in `term`, or 0 if none.
     pub vote: u64,
-    /// Its role.
+    /// The current role.
     pub role: RoleKind,
-    /// The leader, if it knows one; 0 is nobody.
+    /// The current leader, or 0 if unknown.
     pub leader: u64,
-    /// The first entry that is not compacted.
+    /// The index of the first entry that has not been compacted.
     pub first_index: u64,
-    /// The last entry.
+    /// The index of the last log entry.
     pub last_index: u64,
-    /// The last entry that is durable here.
+    /// The highest index that is durable on this node.
     pub persisted: u64,
-    /// The last entry that it knows to be committed.
+    /// The commit index.
     pub committed: u64,
-    /// The last entry that the owner has applied.
+    /// The highest index that the driver has applied.
     pub applied: u64,
-    /// The members.
+    /// The current configuration.
     pub conf: ConfState,
-    /// A leader's view of the members, itself included, by id; empty elsewhere.
+    /// The replication progress of each member, including the leader, sorted by id. Empty unless
+    /// this node is the leader.
     pub peers: Vec<PeerStatus>,
-    /// To whom the leadership is being transferred; 0 is nobody.
+    /// The target of the pending leader transfer, or 0 if none.
     pub transferee: u64,
-    /// Whether the leader could answer a read from its lease now.
+    /// Whether this node is the leader and holds a valid lease.
     pub has_lease: bool,
 }
 
-/// A leader's view of one member.
+/// The replication progress of one member, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Its id.
+    /// The member's node id.
     pub id: u64,
-    /// The last entry that it is known to have, durably.
+    /// The highest index that the member is known to have persisted.
     pub matched: u64,
-    /// The next entry that it will be sent.
+    /// The index of the next entry to send to the member.
     pub next: u64,
-    /// The last entry that it is known to know as committed.
+    /// The highest commit index that the member has reported.
     pub committed: u64,
-    /// How it is being replicated to.
+    /// The replication state.
     pub kind: ProgressKind,
-    /// Whether it was heard of since the last check of the quorum.
+    /// Whether the member has responded since the last quorum check.
     pub is_active: bool,
-    /// For how many ticks nothing was heard of it; 0 for the leader itself.
+    /// Ticks since the member's last response. Always 0 for the leader itself.
     pub silent_ticks: u64,
 }
 
-/// How a follower is being replicated to.
+/// The replication state of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProgressKind {
-    /// Where the logs meet is not known: one append at a time.
+    /// The match index is unknown, so the leader sends one append at a time.
     Probe,
-    /// It is: appends are sent ahead of their answers.
+    /// The match index is known, so the leader pipelines appends.
     Replicate,
-    /// A snapshot is on its way.
+    /// A snapshot is in flight.
     Snapshot,
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// A node as its storage remembers it, as a follower. Errors: [`Error::Config`] for the settings,
-    /// [`Error::State`] and [`Error::Storage`] for what lies in the storage.
+    /// Creates a follower from the state in `storage`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Config`] if the settings are invalid, [`Error::State`] if the stored state
+    /// is inconsistent, and [`Error::Storage`] if it cannot be read.
     pub fn new(config: Config, storage: S, mut rng: R) -> Result<Node<S, R>, Error> {
         config.validate()?;
         let (hard_state, conf) = storage.initial_state()?;
-        // A group that this node is yet to join has no members here.
+        // A node that has not joined its group yet has an empty configuration.
         if conf != ConfState::default() {
             conf.check().map_err(Error::State)?;
         }
         let mut log = Log::new(storage, hard_state.commit, config.applied).map_err(Error::State)?;
         log.find_changes(config.max_apply_bytes)?;
         if hard_state.term < log.last_term()? {
-            return Err(Error::State("the term is older than the log: it was lost"));
+            return Err(Error::State("hard state term is below the last log term: the hard state was lost"));
         }
-        // The numbers of reads before a restart must not come back; nothing else here survives it.
+        // Read request ids must not repeat after a restart. They are not persisted, so start from a
+        // random epoch.
         let epoch = u64::from(rng.range(0, u32::MAX));
         let said_hard_state = HardState { commit: log.committed(), ..hard_state };
-        // Before the restart the node may have promised a leader not to vote, and its lease may still run. That it has voted
-        // for itself says nothing: another one may have won.
+        // Before the restart, this node may have promised not to vote, and a leader's lease may
+        // still depend on that. A stored vote for itself does not rule this out, because another
+        // candidate may have won.
         let has_promised = matches!(config.read_mode, ReadMode::Lease { .. })
             && config.first_term < hard_state.term
             && !types::marks::mutant!("restart_forgets_promise");
@@ -202,8 +211,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(node)
     }
 
-    /// One tick of the owner's clock has passed. After a pause the owner delivers the ticks that it owes before
-    /// anything else.
+    /// Advances the logical clock by one tick. After a pause, the driver must deliver all overdue
+    /// ticks before any other input.
     pub fn tick(&mut self) {
         self.now += 1;
         self.leader_silent = self.leader_silent.saturating_add(1);
@@ -211,7 +220,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             Role::Leader(_) => self.tick_leader(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => self.tick_election(),
         }
-        // Now and then is enough, and an idle tick touches little memory.
+        // Do housekeeping only once per heartbeat interval, so that an idle tick touches little
+        // memory.
         if self.now.is_multiple_of(u64::from(self.config.heartbeat_ticks)) {
             self.expire_forwarded_reads();
             self.log.shrink(log::IDLE_CAPACITY);
@@ -219,9 +229,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_invariants();
     }
 
-    /// The owner gives no ticks for a while, because there is nothing to do. What rests on counting them ends: a leader
-    /// has no lease any more, and asks a quorum before the next read. A follower keeps its promise not to vote. A leader
-    /// that gets ticks again says that it is there when it has had as many as between two heartbeats.
+    /// Prepares the node for a period without ticks while its group is idle.
+    ///
+    /// A leader drops its lease, which is measured in ticks, and must contact a quorum before the
+    /// next read. It sends its next heartbeat one full interval after ticks resume. A follower
+    /// keeps its promise not to vote.
     pub fn rest(&mut self) {
         self.forget_lease();
         if let Role::Leader(leader) = &mut self.role {
@@ -229,7 +241,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Gives back the memory that only a node at work needs.
+    /// Frees buffers that an idle node does not need.
     pub fn shrink(&mut self) {
         self.log.shrink(0);
         if let Role::Leader(leader) = &mut self.role {
@@ -238,7 +250,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// While this node got no ticks, so many have passed in which its leader, if it has one elsewhere, said nothing.
+    /// Advances a non-leader's election timers by `ticks` that elapsed during hibernation without
+    /// contact from the leader. Does nothing on a leader.
     pub fn hear_silence(&mut self, ticks: u32) {
         if !matches!(self.role, Role::Leader(_)) {
             self.leader_silent = self.leader_silent.saturating_add(ticks);
@@ -246,8 +259,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether something is under way that may need ticks to end: reads, a transfer, a change of the members, an
-    /// election.
+    /// Returns whether the node may need ticks to make progress. That is the case during pending
+    /// reads, a leader transfer, a conf change or an election, and while no leader is known.
     pub fn is_changing(&self) -> bool {
         let is_leading = self.role.leader().is_some_and(|leader| {
             leader.transfer.is_some()
@@ -259,14 +272,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
         is_leading || is_electing || self.conf.is_joint() || self.leader == 0
     }
 
-    /// Takes a message of a peer. A refused message ([`Error`] says why) changes nothing but, at most, the term.
+    /// Processes a message from a peer. A message that is rejected with an [`Error`] may advance
+    /// the term, but it does not change the log.
     pub fn step(&mut self, message: Message) -> Result<(), Error> {
         let result = message.check().and_then(|()| self.dispatch(message));
         self.check_invariants();
         result
     }
 
-    /// Hands a message to its topic.
+    /// Checks the message's recipient and term, then calls its handler.
     pub(crate) fn dispatch(&mut self, message: Message) -> Result<(), Error> {
         if message.to != self.config.id {
             return Err(Error::Misrouted { to: message.to, id: self.config.id });
@@ -308,15 +322,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Proposes a command. Returns the index and the term of its entry: when an entry with these two numbers is handed
-    /// out as committed, it is this one; when another term is at the index, this one is lost.
+    /// Proposes a command and returns the index and term of its entry. The proposal has succeeded
+    /// if an entry with that index and term is committed. It has been lost if the committed entry
+    /// at that index has another term.
     ///
-    /// Nothing is sent before the next [`Node::ready`], so that proposals between two of them travel together.
+    /// Nothing is sent until the next [`Node::ready`], so proposals made between two Readies are
+    /// batched.
     pub fn propose(&mut self, data: Bytes) -> Result<(u64, u64), ProposeError> {
         self.propose_batch([data]).map(|(indexes, term)| (indexes.start, term))
     }
 
-    /// Proposes commands, all or none of them. Returns their indexes and their term; see [`Node::propose`].
+    /// Proposes several commands, appending either all or none of them. Returns their index range
+    /// and term. See [`Node::propose`].
     pub fn propose_batch(
         &mut self,
         data: impl IntoIterator<Item = Bytes>,
@@ -326,37 +343,39 @@ impl<S: Storage, R: Rng> Node<S, R> {
         result
     }
 
-    /// Proposes a change of the members: one that is under way must be applied first. Empty changes leave a joint
-    /// state. Returns the index and the term of the entry.
+    /// Proposes a conf change and returns the index and term of its entry. Any earlier conf change
+    /// must have been applied. An empty change leaves a joint configuration.
     pub fn propose_conf_change(&mut self, change: ConfChange) -> Result<(u64, u64), ProposeError> {
         let result = self.propose_change(&change);
         self.check_invariants();
         result
     }
 
-    /// A message to `peer` could not be sent. The leader then sends with care.
+    /// Reports that a message to `peer` could not be sent. The leader stops pipelining and probes
+    /// the peer.
     pub fn report_unreachable(&mut self, peer: u64) {
         self.on_unreachable(peer);
         self.check_invariants();
     }
 
-    /// How the sending of a snapshot to `peer` ended. The leader sends nothing else to it before that.
+    /// Reports the outcome of sending a snapshot to `peer`. The leader sends no appends to a peer
+    /// while its snapshot is in flight.
     pub fn report_snapshot(&mut self, peer: u64, status: SnapshotStatus) {
         self.on_snapshot_sent(peer, status);
         self.check_invariants();
     }
 
-    /// The owner has applied everything up to `index`, which was handed out to it.
+    /// Reports that the driver has applied all entries up to `index`.
     ///
     /// # Panics
-    /// If it was not.
+    /// Panics if `index` has not been delivered in a Ready.
     pub fn applied(&mut self, index: u64) {
         self.log.apply_to(index);
         self.leave_joint_state();
         self.check_invariants();
     }
 
-    /// What the node believes. Not for the fast path: it copies.
+    /// Returns the node's status. This allocates, so avoid it on hot paths.
     pub fn status(&self) -> Status {
         let leader = self.role.leader();
         Status {
@@ -379,7 +398,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// A leader's view of the members, itself included, by id; nothing elsewhere.
+    /// Returns the replication progress of each member, including the leader, sorted by id. Empty
+    /// unless this node is the leader.
     pub fn peers(&self) -> impl Iterator<Item = PeerStatus> + '_ {
         let progress = self.role.leader().map_or(&[][..], |leader| &leader.progress);
         progress.iter().map(|progress| PeerStatus {
@@ -396,63 +416,65 @@ impl<S: Storage, R: Rng> Node<S, R> {
         })
     }
 
-    /// The first entry that is not compacted.
+    /// Returns the index of the first entry that has not been compacted.
     pub fn first_index(&self) -> u64 {
         self.log.first_index()
     }
 
-    /// The last entry.
+    /// Returns the index of the last log entry.
     pub fn last_index(&self) -> u64 {
         self.log.last_index()
     }
 
-    /// The id of the node.
+    /// Returns the node id.
     pub fn id(&self) -> u64 {
         self.config.id
     }
 
-    /// The term.
+    /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// The role and the leader.
+    /// Returns the current role and leader.
     pub fn role(&self) -> RoleState {
         RoleState { role: self.role.kind(), leader: self.leader }
     }
 
-    /// The members, as of what is applied here.
+    /// Returns the configuration as of the last applied conf change or restored snapshot.
     pub fn conf(&self) -> &ConfState {
         &self.conf
     }
 
-    /// Whether those members for which `agrees` are a quorum; in a joint state, of both sets.
+    /// Returns whether the voters for which `agrees` is true form a quorum. A joint configuration
+    /// needs a majority of both voter sets.
     pub fn is_quorum(&self, agrees: impl Fn(u64) -> bool) -> bool {
         quorum::agree(&self.conf, agrees)
     }
 
-    /// The term of an entry, if the log has it.
+    /// Returns the term of the entry at `index`, or `None` if it is unavailable.
     pub fn log_term(&self, index: u64) -> Option<u64> {
         self.log.term(index).ok()
     }
 
-    /// The storage.
+    /// Returns the underlying storage.
     pub fn storage(&self) -> &S {
         &self.log.storage
     }
 
-    /// The storage, to write what a Ready says.
+    /// Returns the underlying storage mutably, so that the driver can write a Ready to it.
     pub fn storage_mut(&mut self) -> &mut S {
         &mut self.log.storage
     }
 
-    /// Makes term, message and role agree. Returns whether the message is still to be handled.
+    /// Compares the message's term with the local term, and becomes a follower if the message
+    /// starts a newer term. Returns whether the message should be processed further.
     fn catch_up_with_term(&mut self, message: &Message) -> bool {
         if message.term == self.term {
             return true;
         }
         if message.term < self.term {
-            // What is committed stays committed: that is true in every term.
+            // Committed entries stay committed, so this message is valid even from a stale term.
             if matches!(message.body, MessageBody::Committed { .. }) {
                 return true;
             }
@@ -463,10 +485,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             MessageBody::Vote { transfer: false, .. } | MessageBody::PreVote { .. }
                 if self.has_promised_not_to_vote() =>
             {
-                sometimes!("raft: a vote is refused because the leader is alive");
+                sometimes!("raft: vote request ignored while leader is active");
                 false
             }
-            // A question does not raise the term, nor does the answer to ours in the term that we asked for.
+            // Pre-vote requests and grants carry a future term, which must not be adopted.
             MessageBody::PreVote { .. } => true,
             MessageBody::PreVoteResponse { granted: true } => true,
             body => {
@@ -477,15 +499,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Tells a sender of an older term that there is a newer one, if it acts in that belief.
+    /// Responds to a request from a stale term, so that the sender learns the current term. Other
+    /// stale messages are ignored.
     fn answer_the_past(&mut self, message: &Message) {
         let body = match message.body {
             MessageBody::Append { .. } => {
-                // Of no use to anybody who leads in this term: nobody rejects index 0.
+                // No follower rejects index 0, so the sender ignores this response if it has since
+                // become leader of the current term.
                 let reject = Some(RejectHint { index: 0, term: 0 });
                 MessageBody::AppendResponse { index: 0, commit: 0, reject }
             }
-            // Its rounds are those of its old term: in this one it may lead again, and number its rounds anew.
+            // Do not echo the round. The sender may have become leader of the current term, in
+            // which round numbers start over.
             MessageBody::Heartbeat { .. } => MessageBody::HeartbeatResponse { round: 0 },
             MessageBody::Snapshot(_) => {
                 let commit = self.log.committed();
@@ -498,8 +523,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.send(message.from, body);
     }
 
-    /// Sends in the node's term. Only what a leader says may overtake its own disk: its term and its vote were durable
-    /// before it was elected. What others say promises something.
+    /// Queues a message in the current term.
+    ///
+    /// A leader's messages can be sent before its Ready is persisted, because its term and vote
+    /// were durable before it was elected. Messages from other roles promise durable state, so they
+    /// wait for the write.
     pub(crate) fn send(&mut self, to: u64, body: MessageBody) {
         let message = Message { from: self.config.id, to, term: self.term, body };
         match self.role {
@@ -508,7 +536,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Appends an entry of this leader's term.
+    /// Appends an entry in the leader's current term and returns its index.
     pub(crate) fn append_own(&mut self, kind: EntryKind, data: Bytes) -> u64 {
         let index = self.log.last_index() + 1;
         self.log.push(Entry { term: self.term, index, kind, data });

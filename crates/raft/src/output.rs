@@ -1,4 +1,5 @@
-//! Readies: what a node has to say is collected here, and what has become durable comes back here.
+//! Builds each [`Ready`] from the node's pending output, and handles the driver's reports that a
+//! Ready is durable.
 
 use types::marks::{mutant, sometimes};
 
@@ -11,13 +12,17 @@ use crate::{
     storage::Storage,
 };
 
-/// A commit index alone is not worth a write: a restart finds it again, by looking at what lies behind the one that it knows.
-/// With entries it is written when that would be so many.
+/// How far the persisted commit index may lag before it is written along with new entries.
+///
+/// A commit index change alone usually does not justify a write, because a restarted node relearns
+/// it. This bound limits how many committed entries the restart has to scan.
 const COMMIT_LAG: u64 = 16;
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Whether [`Node::ready`] has anything to say. It may turn out to be nothing if a follower needs a snapshot that the
-    /// storage has not made yet; then there is no more until something happens.
+    /// Returns whether [`Node::ready`] has work for the driver.
+    ///
+    /// The Ready can still be empty if a follower needs a snapshot that the storage has not
+    /// generated yet. This function then returns false until the next input.
     pub fn has_ready(&self) -> bool {
         !self.messages.is_empty()
             || !self.messages_after_persist.is_empty()
@@ -33,8 +38,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
             || self.wants_round()
     }
 
-    /// What to do now. The owner writes part 1 into the storage before it calls anything else here, so that it can be
-    /// read; it need not be durable yet, and further Readies may be taken meanwhile. See [`Ready`] for the parts.
+    /// Returns the pending work. See [`Ready`] for its four steps.
+    ///
+    /// The driver must write step 1 to storage before calling any other method, so that the node
+    /// can read it back. The write does not have to be durable yet, and the driver may take further
+    /// Readies in the meantime.
     pub fn ready(&mut self) -> Ready {
         self.send_appends();
         self.send_read_round();
@@ -62,7 +70,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         let mut messages = std::mem::take(&mut self.messages);
         let mut messages_after_persist = std::mem::take(&mut self.messages_after_persist);
-        // With nothing to wait for, nothing waits.
+        // With no write in flight, all messages can be sent immediately.
         if self.log.oldest_write().is_none() || mutant!("send_before_sync") {
             match messages.is_empty() {
                 true => messages = std::mem::take(&mut messages_after_persist),
@@ -94,7 +102,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         ready
     }
 
-    /// Hands out what is to be applied, but not the removal of this node before it is known.
+    /// Returns the next committed entries to apply. Holds back this node's own removal until the
+    /// remaining voters know that it is committed.
     fn deliver(&mut self) -> Vec<Entry> {
         if self.log.held().is_some_and(|index| self.is_removal_known(index)) {
             self.log.release();
@@ -108,19 +117,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let held = entries.iter().position(waits).map(|at| entries.drain(at..).next());
         let held = held.flatten().map(|entry| entry.index);
         if held.is_some() {
-            sometimes!("raft: a node waits until its removal is known");
+            sometimes!("raft: own removal held back until peers know it is committed");
             self.look();
         }
         self.log.deliver(entries.len(), held);
         entries
     }
 
-    /// This Ready and all before it are durable.
+    /// Reports that Ready `number` and all earlier Readies are durable.
     ///
     /// # Panics
-    /// If there was no such Ready.
+    /// Panics if no Ready with that number has been returned.
     pub fn persisted(&mut self, number: u64) {
-        assert!(number <= self.ready_number, "only what was handed out becomes durable");
+        assert!(number <= self.ready_number, "cannot persist a Ready that was never returned");
         let before = self.log.committed();
         let confirmed = self.log.persist(number);
         if before < self.log.committed() {
@@ -133,15 +142,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.count_own_vote();
         }
         if self.log.oldest_write().is_some() {
-            sometimes!("raft: several Readies are under way");
+            sometimes!("raft: multiple Readies in flight");
         }
         self.note_own_progress();
         self.advance_commit();
         self.check_invariants();
     }
 
-    /// What was waiting for the commit index to be durable is committed: who is concerned hears of it at once. A leader
-    /// that is removed waits for its followers to know.
+    /// Announces a commit index that advanced because it became durable. A leader notifies its
+    /// followers. A follower notifies its leader, which may be waiting for that before it applies
+    /// its own removal.
     fn tell_committed(&mut self) {
         match self.role {
             Role::Leader(_) => self.look(),
@@ -154,7 +164,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether the term or the vote is not on its way to the disk.
+    /// Returns whether the term or vote has changed since the hard state was last returned in a
+    /// Ready.
     fn has_new_promise(&self) -> bool {
         let said = self.said_hard_state;
         (self.term, self.vote) != (said.term, said.vote)

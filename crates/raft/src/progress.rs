@@ -1,65 +1,74 @@
-//! What a leader knows of one follower, and what it may send to it.
+//! The leader's replication progress and flow control for each follower.
 //!
-//! - **Probe**: where the logs meet is not known. One append at a time, until an answer says where.
-//! - **Replicate**: it is known. Appends are sent ahead of their answers, within a window of messages and bytes.
-//! - **Snapshot**: the follower needs entries that are gone. Nothing is sent until it has the snapshot.
+//! - **Probe**: the match index is unknown. The leader sends one append at a time until one is
+//!   accepted.
+//! - **Replicate**: the match index is known. The leader pipelines appends, up to a limit on
+//!   in-flight messages and bytes.
+//! - **Snapshot**: the follower needs compacted entries. The leader sends no appends while the
+//!   snapshot is in flight.
 //!
-//! Invariant: `matched < next`, and everything up to `matched` is durable at the follower.
+//! Invariant: `matched < next`, and all entries up to `matched` are durable on the follower.
 
 use std::collections::VecDeque;
 
 use crate::{config::Config, node::ProgressKind};
 
-/// Windows with more room than this give it back when the group is idle.
+/// Empty in-flight buffers with a larger capacity than this are freed when the group is idle.
 pub(crate) const IDLE_CAPACITY: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) id: u64,
-    /// The follower has the leader's log up to here, durably.
+    /// The highest index that is known to match the leader's log and to be durable on the follower.
     pub(crate) matched: u64,
-    /// The next entry to send.
+    /// The index of the next entry to send.
     pub(crate) next: u64,
     pub(crate) state: ProgressState,
-    /// The commit index that the follower has reported.
+    /// The highest commit index that the follower has reported.
     pub(crate) committed: u64,
-    /// The commit index that it will know when it has all that was sent.
+    /// The commit index that the follower will have once it has received all in-flight appends.
     pub(crate) sent_commit: u64,
-    /// The last round of heartbeats that it has answered.
+    /// The latest heartbeat round that the follower has acknowledged.
     pub(crate) acked_round: u64,
-    /// How many appends may be sent ahead, beside the limit of the settings: one after a reject, and one more with every
-    /// answer that brings news (the slow start of TCP, RFC 5681). A network that reorders makes a follower reject what
-    /// comes too early; sending the whole window again each time would bring about ever more rejects.
+    /// A dynamic limit on in-flight appends, applied in addition to `max_inflight_messages`. It
+    /// drops to 1 after a rejection and grows by 1 with each response that advances `matched`, like
+    /// TCP slow start (RFC 5681).
+    ///
+    /// If the network reorders messages, the follower rejects appends that arrive early. Resending
+    /// a full window after each rejection would cause ever more rejections.
     pub(crate) ahead: usize,
-    /// Whether it was heard of since the last check of the quorum.
+    /// Whether the follower has responded since the last quorum check.
     pub(crate) is_active: bool,
-    /// The tick at which it was last heard of; at first, the one at which the leader began to wait for it.
+    /// The tick of the follower's last response. Initially, the tick at which the leader started
+    /// tracking the follower.
     pub(crate) heard_at: u64,
-    /// It has said that it knows no members, and has not been sent a snapshot since.
+    /// Whether the follower has reported that it has no configuration and has not been sent a
+    /// snapshot since.
     pub(crate) needs_snapshot: bool,
 }
 
 #[derive(Debug)]
 pub(crate) enum ProgressState {
     Probe {
-        /// An append is under way; the next one waits for its answer or for that of a heartbeat.
+        /// Whether probing is paused until the next append response or heartbeat response.
         is_waiting: bool,
     },
     Replicate {
         window: Window,
-        /// A heartbeat was answered though entries are missing: ask whether what was sent has arrived.
+        /// Whether to send an append, even an empty one, to detect lost appends. Set when a lagging
+        /// follower responds to a heartbeat.
         must_ask: bool,
     },
     Snapshot {
-        /// Where the snapshot stands.
+        /// The index of the in-flight snapshot.
         index: u64,
-        /// The tick at which it was sent.
+        /// The tick at which the snapshot was sent.
         since: u64,
     },
 }
 
 impl Progress {
-    /// A member that nothing is known of; it is sent what follows `last_index`, until it says where it is.
+    /// Creates the progress for a member whose log is unknown. Probing starts at `last_index + 1`.
     pub(crate) fn new(id: u64, last_index: u64, now: u64) -> Progress {
         Progress {
             id,
@@ -76,13 +85,13 @@ impl Progress {
         }
     }
 
-    /// It has spoken.
+    /// Records a response from the follower at tick `now`.
     pub(crate) fn hear(&mut self, now: u64) {
         self.is_active = true;
         self.heard_at = now;
     }
 
-    /// Where the logs meet must be found again, from `next` at the latest.
+    /// Switches to the probe state, starting at `next` but no lower than `matched + 1`.
     pub(crate) fn become_probe(&mut self, next: u64, is_waiting: bool) {
         self.next = next.max(self.matched + 1);
         self.sent_commit = self.committed;
@@ -101,12 +110,12 @@ impl Progress {
         self.next = index + 1;
     }
 
-    /// The follower has the log up to `index`. Returns whether that is news.
+    /// Records that the follower's log matches up to `index`. Returns whether `matched` advanced.
     pub(crate) fn matches(&mut self, index: u64) -> bool {
         let is_news = self.matched < index;
         self.matched = self.matched.max(index);
         self.next = self.next.max(self.matched + 1);
-        // Who has said that it knows no members has learned them since.
+        // A follower only acknowledges entries once it has a configuration.
         self.needs_snapshot = false;
         if let ProgressState::Replicate { window, .. } = &mut self.state {
             window.free_to(self.matched);
@@ -117,7 +126,7 @@ impl Progress {
         is_news
     }
 
-    /// Whether one more append with entries may be sent ahead of its answer.
+    /// Returns whether the in-flight limits allow pipelining another append with entries.
     pub(crate) fn may_send_ahead(&self, config: &Config) -> bool {
         let ProgressState::Replicate { window, .. } = &self.state else { return false };
         let max_messages = config.max_inflight_messages.min(self.ahead);
@@ -132,7 +141,7 @@ impl Progress {
         }
     }
 
-    /// Gives memory back that an idle group does not need: an empty window with room for more than `kept`.
+    /// Frees the in-flight buffer if it is empty and its capacity exceeds `max_capacity`.
     pub(crate) fn shrink(&mut self, kept: usize) {
         if let ProgressState::Replicate { window, .. } = &mut self.state
             && window.sent.is_empty()
@@ -143,10 +152,10 @@ impl Progress {
     }
 }
 
-/// Appends that were sent and not answered.
+/// The appends that have been sent to a follower but not yet acknowledged.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// The last index of each, and its bytes.
+    /// The last index and the size in bytes of each in-flight append.
     sent: VecDeque<(u64, usize)>,
     bytes: usize,
 }
@@ -179,7 +188,7 @@ mod tests {
     #[test]
     fn a_window_is_full_by_messages_or_by_bytes_and_answers_free_it() {
         let mut window = Window::default();
-        assert!(!window.is_full(2, 0), "one append always may");
+        assert!(!window.is_full(2, 0), "one append should always be allowed");
         window.add(3, 10);
         assert!(window.is_full(2, 10) && !window.is_full(2, 11) && window.is_full(1, 100));
         window.add(5, 10);

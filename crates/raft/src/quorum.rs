@@ -1,13 +1,14 @@
-//! The arithmetic of majorities, single and joint. A group without voters never agrees.
+//! Quorum calculations for simple and joint configurations. A configuration without voters never
+//! has a quorum.
 
 use types::marks::mutant;
 
 use crate::membership::ConfState;
 
-/// Groups up to this size are counted without an allocation.
+/// Voter sets up to this size are evaluated on the stack, without allocating.
 const STACK: usize = 16;
 
-/// How a vote stands.
+/// The result of counting votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Won,
@@ -15,7 +16,8 @@ pub(crate) enum Outcome {
     Open,
 }
 
-/// The largest value that a quorum has reached, given what each voter has; in a joint state, a quorum of both sets.
+/// Returns the largest value that a quorum has reached, where `value` gives each voter's value,
+/// such as its match index. A joint configuration needs a majority of both voter sets.
 pub(crate) fn reached(conf: &ConfState, value: impl Fn(u64) -> u64) -> u64 {
     let incoming = if mutant!("learner_counts_in_quorum") {
         majority_reached(&conf.members(), &value)
@@ -28,12 +30,13 @@ pub(crate) fn reached(conf: &ConfState, value: impl Fn(u64) -> u64) -> u64 {
     incoming.min(majority_reached(&conf.voters_outgoing, &value))
 }
 
-/// Whether a quorum is `true`.
+/// Returns whether `value` is true for a quorum of the voters.
 pub(crate) fn agree(conf: &ConfState, value: impl Fn(u64) -> bool) -> bool {
     reached(conf, |id| value(id).into()) == 1
 }
 
-/// How the votes stand: `Some(true)` for, `Some(false)` against, `None` not heard of.
+/// Counts the votes. `vote` returns `Some(true)` for a grant, `Some(false)` for a rejection, and
+/// `None` if the voter has not responded.
 pub(crate) fn tally(conf: &ConfState, vote: impl Fn(u64) -> Option<bool>) -> Outcome {
     if agree(conf, |id| vote(id) == Some(true)) {
         Outcome::Won
@@ -47,7 +50,8 @@ pub(crate) fn tally(conf: &ConfState, vote: impl Fn(u64) -> Option<bool>) -> Out
 fn majority_reached(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
     let pick = |values: &mut [u64]| {
         values.sort_unstable();
-        // n / 2 of n are below, so more than half have at least this.
+        // In ascending order, `n / 2 + 1` values are at or after this position, so a majority has
+        // reached it.
         values[(values.len() - 1) / 2]
     };
     match voters.len() {
@@ -82,7 +86,7 @@ mod tests {
             let group = conf(&voters, &[]);
             for have in 0..=n {
                 let all = reached(&group, |id| if id <= have { 7 } else { 3 });
-                assert_eq!(all, if n < 2 * have { 7 } else { 3 }, "{have} of {n}");
+                assert_eq!(all, if n < 2 * have { 7 } else { 3 }, "{have} of {n} voters");
             }
         }
     }

@@ -1,20 +1,31 @@
-//! Linearizable reads without the log (thesis 6.4).
+//! Linearizable reads that bypass the log (thesis 6.4).
 //!
-//! A **read index** is a commit index of a leader that is known to have led after the read began. The leader begins a
-//! round of heartbeats; when a quorum has answered it in this term, nobody else was elected before it began, and the
-//! reads that it carries may see the state at their index. All reads that wait share the next round, and a round has a
-//! number of its own: the answer to one that began earlier says nothing about a read that came later.
+//! # ReadIndex
 //!
-//! A **lease** saves the round. A follower that has heard from its leader does not vote for an election timeout. So
-//! after a quorum has answered a round, nobody is elected for that long after it was *sent*, less what the clocks may
-//! differ: with `drift_percent` d, `elapsed × (100 + d) ≤ 100 × ticks`. An entry that a quorum acknowledges is as good as a
-//! round that was sent when it was appended (`appended.rs`). A tick has begun when it is counted and a
-//! follower's promise may begin right before a tick ends, so the leader counts one tick more, and `ticks` is less than
-//! the election timeout. The lease ends when a successor is asked to campaign: its voters need not wait, and since the
-//! request may arrive at any later time, there is none for the rest of the term.
+//! A **read index** is the commit index of a leader that has confirmed its leadership after the
+//! read arrived. The leader starts a heartbeat round. Once a quorum acknowledges the round in the
+//! same term, no other leader can have been elected before the round started. The round's reads can
+//! then be served at their read index. All queued reads share the next round. Rounds are numbered,
+//! because a response to an earlier round proves nothing about a later read.
 //!
-//! Neither is possible before the leader has committed an entry of its term: until then its commit index may lie behind
-//! what was acknowledged.
+//! # Lease reads
+//!
+//! A **lease** avoids the heartbeat round. A follower that has heard from its leader does not vote
+//! for an election timeout. Once a quorum acknowledges a round, no other leader can be elected for
+//! that long, counted from when the round was *sent* and reduced by clock drift. With
+//! `drift_percent` d, the lease is valid while `elapsed × (100 + d) ≤ 100 × ticks`. An entry that a
+//! quorum acknowledges counts as a round sent at the time the entry was appended (see
+//! `appended.rs`).
+//!
+//! Ticks are coarse. The current tick is already partly over, and a follower's promise may start
+//! just before a tick ends. The leader therefore adds one tick to `elapsed`, and `ticks` must be
+//! less than the election timeout.
+//!
+//! Sending `TimeoutNow` ends the lease, because voters do not wait in a transfer election. That
+//! message can be delayed arbitrarily, so the leader has no lease for the rest of its term.
+//!
+//! Both kinds of read require the leader to have committed an entry in its term. Until then, its
+//! commit index may be behind writes that an earlier leader acknowledged.
 
 use std::collections::VecDeque;
 
@@ -32,41 +43,44 @@ use crate::{
     storage::Storage,
 };
 
-/// Reads that wait at one node. More are refused: whoever sends so many has to share one read index among them.
+/// The maximum number of pending reads per node. Further reads are rejected, so a driver with that
+/// many should batch them into one read index request.
 const WAITING_MAX: usize = 1 << 16;
 
-/// Rounds whose sending is remembered. Older ones make no lease: a quorum that answers so late made it useless.
+/// The maximum number of unconfirmed heartbeat rounds whose send tick is tracked. Older rounds do
+/// not extend the lease, which would have expired by then anyway.
 const ROUNDS_MAX: usize = 64;
 
-/// On what a read of this moment may rest without asking anybody.
+/// The leader's basis for serving a read locally, without contacting other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lease {
-    /// Nothing.
+    /// There is no lease.
     #[default]
     None,
-    /// The promises of a quorum, in answers to a round that was sent since this many ticks ago had begun (0: the present
-    /// tick).
+    /// A quorum has acknowledged a heartbeat round or entry that was sent this many ticks ago. 0
+    /// means the current tick.
     Ticks(u64),
-    /// The node is a quorum by itself.
+    /// This node is the only voter, so it forms a quorum by itself.
     Alone,
 }
 
-/// A leader's reads.
+/// A leader's pending reads and lease state.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// The last round that began.
+    /// The most recently started heartbeat round.
     round: u64,
-    /// The last round that a quorum has answered.
+    /// The latest round that a quorum has acknowledged.
     confirmed: u64,
-    /// Rounds that are not confirmed, and the tick at which each began; with leases only.
+    /// The unconfirmed rounds, each with the tick at which it started. Tracked only in lease mode.
     sent: VecDeque<(u64, u64)>,
-    /// A quorum has promised not to vote from this tick on.
+    /// The tick at which the lease starts. A quorum has promised not to vote from this tick
+    /// onwards.
     lease_from: Option<u64>,
-    /// Reads of rounds that are not confirmed, in order.
+    /// Reads waiting for their round to be confirmed, in round order.
     waiting: VecDeque<Waiting>,
-    /// Reads for the next round.
+    /// Reads queued for the next round.
     unsent: Vec<Origin>,
-    /// A follower has asked in this term.
+    /// Whether a follower has requested a read index in this term.
     pub(crate) serves_followers: bool,
 }
 
@@ -77,12 +91,12 @@ struct Waiting {
     origin: Origin,
 }
 
-/// Who wants a read index.
+/// The source of a read index request.
 #[derive(Clone, Copy, Debug)]
 enum Origin {
-    /// The owner of this node.
+    /// The local driver.
     Local { context: u64 },
-    /// A follower.
+    /// A follower that forwarded the request.
     Peer { from: u64, id: u64 },
 }
 
@@ -91,7 +105,7 @@ impl Reads {
         self.round
     }
 
-    /// Begins a round, which carries all reads that are unsent. Returns its number.
+    /// Starts a heartbeat round, assigns all queued reads to it, and returns its number.
     pub(crate) fn begin_round(&mut self, now: u64, committed: u64, config: &Config) -> u64 {
         self.round += 1;
         if matches!(config.read_mode, ReadMode::Lease { .. }) {
@@ -106,20 +120,21 @@ impl Reads {
         self.round
     }
 
-    /// A quorum has promised not to vote from the tick `since` on, as is known `now`.
+    /// Extends the lease, given that a quorum has promised not to vote from tick `since` onwards.
+    /// Only a mutant uses `now`.
     pub(crate) fn extend_lease(&mut self, since: u64, now: u64) {
         let from = if mutant!("lease_from_the_answer") { now } else { since };
         self.lease_from = self.lease_from.max(Some(from));
     }
 
-    /// Gives memory back that only a leader at work needs.
+    /// Frees spare buffer capacity.
     pub(crate) fn shrink(&mut self) {
         self.sent.shrink_to_fit();
         self.waiting.shrink_to_fit();
         self.unsent.shrink_to_fit();
     }
 
-    /// Whether a read waits for a round that has begun.
+    /// Returns whether any read is waiting for an in-flight round.
     pub(crate) fn is_awaited(&self) -> bool {
         !self.waiting.is_empty()
     }
@@ -130,9 +145,12 @@ impl Reads {
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Asks for an index that, once applied, shows everything that was committed when the call was made. The answer
-    /// comes as [`Ready::reads`](crate::Ready) with `context`, or `reads_refused`; it may also never come, if messages
-    /// are lost. A follower asks its leader. Contexts need not differ.
+    /// Requests a read index. Once that index is applied, the state machine reflects every write
+    /// committed before this call. A follower forwards the request to its leader.
+    ///
+    /// The result appears with `context` in the `reads` or `reads_rejected` field of a later
+    /// [`Ready`](crate::Ready). It may never appear if messages are lost. Contexts do not have to
+    /// be unique.
     pub fn read_index(&mut self, context: u64) -> Result<(), ReadError> {
         let result = self.begin_read(context);
         self.check_invariants();
@@ -161,7 +179,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let has_lease = self.has_lease();
         let Role::Leader(leader) = &mut self.role else { return Err(ReadError::NoLeader) };
         if !leader.has_committed_own(&self.log) && !mutant!("read_before_first_commit") {
-            sometimes!("raft: a read is refused before the first commit of a term");
+            sometimes!("raft: read rejected before first commit in term");
             return Err(ReadError::NotReady);
         }
         if matches!(origin, Origin::Peer { .. }) {
@@ -170,7 +188,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.config.id;
         if has_lease || quorum::agree(&self.conf, |member| member == id) {
             if has_lease {
-                sometimes!("raft: a read is answered from the lease");
+                sometimes!("raft: read served from lease");
             }
             self.answer_read(origin, Some(committed));
             return Ok(());
@@ -194,7 +212,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether a quorum has promised not to elect anybody else, at least until the end of this tick.
+    /// Returns whether this node is the leader and holds a lease that lasts at least until the end
+    /// of the current tick.
     pub(crate) fn has_lease(&self) -> bool {
         let ReadMode::Lease { ticks, drift_percent } = self.config.read_mode else { return false };
         let Role::Leader(leader) = &self.role else { return false };
@@ -203,8 +222,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         {
             return false;
         }
-        // Whoever stays without this leader may be alone, and waits for no lease after a restart. So there is none from the
-        // moment on at which others can know that it is out.
+        // A conf change may remove this leader and leave a single voter, which does not wait for
+        // leases to expire after a restart. Suspend the lease as soon as other nodes can learn that
+        // the change is committed.
         let is_changing = leader.first_own < leader.pending_conf_index
             && self.log.applied() < leader.pending_conf_index
             && leader.pending_conf_index <= self.log.committed();
@@ -216,9 +236,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         elapsed * (100 + u64::from(drift_percent)) <= 100 * u64::from(ticks)
     }
 
-    /// On what a reader on another thread may rest, as long as that thread knows by a clock of its own how long the ticks
-    /// have taken: for less than the election timeout less one tick, less the drift, from the beginning of the tick in
-    /// which the round was sent. A leader has none before it has committed an entry of its term.
+    /// Returns the current lease, so that other threads can serve local reads.
+    ///
+    /// Such a thread must check expiry with its own clock. The lease runs from the start of the
+    /// tick in which the round was sent. It must expire before the election timeout minus one tick
+    /// and minus clock drift. A leader has no lease until it has committed an entry in its term.
     pub fn lease(&self) -> Lease {
         let Role::Leader(leader) = &self.role else { return Lease::None };
         let id = self.config.id;
@@ -231,36 +253,41 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether the node leads, and has been asked by a follower for a read index in its term.
+    /// Returns whether this node is the leader and a follower has requested a read index in its
+    /// term.
     ///
-    /// A follower that reads may be further with applying than the leader. So from then on an owner who answers reads
-    /// from what it has applied, under a lease, has to have applied all that is committed: else it would show what was
-    /// before something that a follower has shown. Who has asked the leader of an earlier term, and reads late, must not
-    /// show entries of this one ([`ReadState::term`]).
+    /// A follower may have applied more entries than the leader. Once this returns true, the driver
+    /// must therefore apply all committed entries before it serves a lease read. Otherwise the
+    /// leader could return older data than a follower already has.
+    ///
+    /// A follower whose read index comes from an earlier term must not expose entries of this term
+    /// (see [`ReadState::term`]).
     pub fn serves_followers(&self) -> bool {
         self.role.leader().is_some_and(|leader| leader.reads.serves_followers)
     }
 
-    /// The last entry that the node knows to be committed.
+    /// Returns the commit index.
     pub fn committed(&self) -> u64 {
         self.log.committed()
     }
 
-    /// Whether there are reads for which a round should begin: none is under way.
+    /// Returns whether reads are queued and no earlier read is waiting for an in-flight round.
     pub(crate) fn wants_round(&self) -> bool {
         self.role.leader().is_some_and(|leader| {
             !leader.reads.unsent.is_empty() && leader.reads.waiting.is_empty()
         })
     }
 
-    /// Begins a round for the reads that wait, if none is under way.
+    /// Starts a heartbeat round for the queued reads, unless earlier reads are still waiting for
+    /// theirs.
     pub(crate) fn send_read_round(&mut self) {
         if self.wants_round() {
             self.broadcast_heartbeat();
         }
     }
 
-    /// Somebody has answered a round: answers the reads of all rounds that a quorum has answered now.
+    /// Finds the latest round that a quorum has acknowledged, extends the lease, and completes the
+    /// reads up to that round.
     pub(crate) fn confirm_rounds(&mut self) {
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -290,10 +317,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// A follower wants a read index.
+    /// Handles a read index request from a follower.
     pub(crate) fn on_read_index(&mut self, from: u64, id: u64) -> Result<(), Error> {
         if !matches!(self.role, Role::Leader(_)) {
-            return Ok(()); // it asks again when it knows the leader
+            return Ok(()); // The follower retries once it knows the new leader.
         }
         if !self.conf.contains(from) {
             return Err(Error::UnknownPeer { from });
@@ -305,21 +332,21 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// The leader's answer.
+    /// Handles the leader's response to a forwarded read index request.
     pub(crate) fn on_read_index_response(
         &mut self,
         id: u64,
         index: Option<u64>,
     ) -> Result<(), Error> {
         let Some(at) = self.forwarded.iter().position(|request| request.id == id) else {
-            return Ok(()); // of an attempt that was given up
+            return Ok(()); // The request was already completed or abandoned.
         };
         let context = self.forwarded.remove(at).context;
         self.answer_read(Origin::Local { context }, index);
         Ok(())
     }
 
-    /// Requests that the leader has not answered for an election timeout are lost.
+    /// Rejects forwarded reads that have had no response for an election timeout.
     pub(crate) fn expire_forwarded_reads(&mut self) {
         let limit = u64::from(self.config.election_ticks);
         while let Some(request) = self.forwarded.first()
@@ -329,7 +356,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// The role or the term changes: no read that waits here will be answered.
+    /// Rejects all pending reads. Called when the role or term changes.
     pub(crate) fn give_up_reads(&mut self) {
         for request in self.forwarded.drain(..) {
             self.reads_refused.push(request.context);
@@ -339,16 +366,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let unsent = std::mem::take(&mut leader.reads.unsent);
         let origins = waiting.into_iter().map(|read| read.origin).chain(unsent);
         for origin in origins {
-            // Followers notice the new term by themselves.
+            // Followers need no response. They reject their forwarded reads on a term change or
+            // timeout.
             if let Origin::Local { context } = origin {
-                sometimes!("raft: a read is given up with the leadership");
+                sometimes!("raft: pending read rejected on leadership loss");
                 self.reads_refused.push(context);
             }
         }
     }
 
-    /// The owner has slept, and will not deliver all ticks that have passed: there is no lease until a round that begins
-    /// from now on is answered. (Else a lease that is counted in ticks would seem to last.)
+    /// Invalidates the lease until a quorum acknowledges a round or entry sent after this call.
+    ///
+    /// The driver must call this if it was paused and will not deliver all missed ticks. The lease
+    /// is measured in ticks, so it would otherwise outlast its real duration.
     pub fn forget_lease(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.lease_from = None;

@@ -1,84 +1,96 @@
-//! What a node wants done, in four parts that have an order.
+//! The [`Ready`] type, which lists the work that a node needs its driver to do. The work has four
+//! ordered steps:
 //!
-//! 1. **Persist**: `snapshot`, then `hard_state` and `entries`, in one batch or in this order. They must be readable in
-//!    the [`Storage`](crate::Storage) at once, and durable before [`Node::persisted`](crate::Node::persisted) is told.
-//! 2. **Send now**: `messages`, while the disk works.
-//! 3. **Send after persist**: `messages_after_persist`, when this Ready and all before it are durable. They promise
-//!    something that a crash must not take back: a vote, an entry, a term.
-//! 4. **Apply**: `committed`, in order; they are durable here already. `reads` are answered when their index is applied.
+//! 1. **Persist** `snapshot`, then `hard_state` and `entries`, either atomically or in that order.
+//!    They must be readable from [`Storage`](crate::Storage) immediately, and durable before the
+//!    driver calls [`Node::persisted`](crate::Node::persisted).
+//! 2. **Send** `messages`, without waiting for the write.
+//! 3. **Send** `messages_after_persist` once this Ready and all earlier ones are durable. These
+//!    messages promise a vote, an entry or a term that must survive a crash.
+//! 4. **Apply** `committed` in order. These entries are already durable on this node. Serve each of
+//!    `reads` once its index is applied.
 //!
-//! Readies are numbered from 1; several may be under way. Who loses one, and does not crash, has broken the node.
+//! Readies are numbered from 1, and several may be in flight. The driver must process every Ready.
+//! Dropping one corrupts the node's state unless the node is restarted.
 
 use crate::entry::{Entry, HardState, Snapshot};
 use crate::message::Message;
 
-/// What to do. See the module for the order.
+/// A batch of work for the driver, in four ordered steps: persist, send, send after persisting, and
+/// apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
-    /// The number to give to [`Node::persisted`](crate::Node::persisted).
+    /// The sequence number to pass to [`Node::persisted`](crate::Node::persisted).
     pub number: u64,
-    /// Part 1: the hard state, if its term or vote has changed, or the commit index has come so far that it is worth a write.
+    /// Step 1: the hard state to persist. Set if the term or vote changed, with a snapshot, or if
+    /// the commit index needs to be written.
     pub hard_state: Option<HardState>,
-    /// Part 1: entries to append; they replace what the storage has from the first of them on.
+    /// Step 1: the entries to append. They replace all stored entries from the first one's index
+    /// onwards.
     pub entries: Vec<Entry>,
-    /// Part 1: replaces the whole log and the state of the owner, before the entries are appended.
+    /// Step 1: a snapshot that replaces the entire log and the state machine. Apply it before
+    /// appending `entries`.
     pub snapshot: Option<Snapshot>,
-    /// Whether part 1 has something, which has to be synced. Otherwise the Ready counts as durable as soon as all before it are.
+    /// Whether step 1 has data, which requires an fsync. If false, this Ready is durable as soon as
+    /// all earlier ones are.
     pub must_sync: bool,
-    /// Part 2: messages that may leave before part 1 is durable.
+    /// Step 2: messages that may be sent before step 1 is durable.
     pub messages: Vec<Message>,
-    /// Part 3: messages that must not.
+    /// Step 3: messages that may only be sent once step 1 is durable.
     pub messages_after_persist: Vec<Message>,
-    /// Part 4: entries to apply.
+    /// Step 4: the committed entries to apply.
     pub committed: Vec<Entry>,
-    /// Part 4: reads that may be answered when their index is applied.
+    /// Step 4: reads that may be served once their index is applied.
     pub reads: Vec<ReadState>,
-    /// The contexts of reads that will not be answered: leadership was lost, or the leader can't tell. Ask again.
+    /// The contexts of read index requests that failed because leadership changed, the leader
+    /// rejected them, or they timed out. They can be retried.
     pub reads_refused: Vec<u64>,
-    /// The role and the leader, if one of them has changed.
+    /// The new role and leader, if either has changed.
     pub role: Option<RoleState>,
 }
 
-/// A read may see the state as soon as everything up to `index` is applied.
+/// The result of a read index request. The read may be served once all entries up to `index` are
+/// applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// What the caller of [`Node::read_index`](crate::Node::read_index) gave.
+    /// The context that was passed to [`Node::read_index`](crate::Node::read_index).
     pub context: u64,
-    /// What must be applied first.
+    /// The index that must be applied before serving the read.
     pub index: u64,
-    /// The term in which that was found out. Who shows entries of a later term may show more than their leader does, who
-    /// has not been asked ([`Node::serves_followers`](crate::Node::serves_followers)).
+    /// The term in which the read index was obtained. The read must not expose entries from a later
+    /// term. That term's leader does not know about this read, and could still serve older data
+    /// (see [`Node::serves_followers`](crate::Node::serves_followers)).
     pub term: u64,
 }
 
-/// What a node is at the moment, and whom it follows.
+/// A node's current role and leader. This corresponds to `SoftState` in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoleState {
-    /// What it is.
+    /// The current role.
     pub role: RoleKind,
-    /// The leader of its term, if it knows one; 0 is nobody.
+    /// The leader of the current term, or 0 if unknown.
     pub leader: u64,
 }
 
-/// The roles (Raft paper, figure 4; pre-candidates: thesis 9.6).
+/// The role of a node (Raft paper, figure 4; thesis 9.6 for pre-candidates).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum RoleKind {
-    /// Follows a leader, or waits for one.
+    /// Replicates the leader's log, or waits for a leader to be elected.
     #[default]
     Follower,
-    /// Asks whether it could win an election.
+    /// Requests pre-votes to find out whether it could win an election.
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes in an election.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates them to the followers.
     Leader,
 }
 
-/// How the sending of a snapshot ended, as the owner saw it.
+/// The outcome of sending a snapshot, as reported by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStatus {
-    /// The follower has it.
+    /// The follower received the snapshot.
     Finished,
-    /// It did not arrive.
+    /// The snapshot could not be delivered.
     Failed,
 }

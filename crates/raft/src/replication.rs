@@ -1,12 +1,13 @@
-//! Replication and commitment (Raft paper, 5.3 and 5.4.2; thesis 3.5, 3.6 and 10.2.1).
+//! Log replication and commit (Raft paper 5.3 and 5.4.2; thesis 3.5, 3.6 and 10.2.1).
 //!
-//! Nothing is sent when something is proposed or acknowledged; it is only noted that there may be something to send.
-//! [`Node::ready`] then looks once at every follower and sends what it lacks: entries, the commit index, or a snapshot.
-//! So the number of messages follows the number of Readies and not of proposals, and the leader's own disk, which
-//! begins with the same Ready, works at the same time.
+//! Proposals and acknowledgements do not send anything directly. They only set a flag.
+//! [`Node::ready`] then checks each follower once and sends the entries, commit index or snapshot
+//! that it needs. The message count therefore scales with the number of Readies, not the number of
+//! proposals. The leader persists the entries in the same Ready, in parallel with replication.
 //!
-//! A follower that rejects says where the logs may meet, by its terms; the leader answers with the same search in its
-//! own log. Each exchange skips a whole term (Raft paper, end of 5.3).
+//! A follower that rejects an append returns a hint: the last position at which, judging by terms,
+//! the logs may match. The leader runs the same search in its own log. Each round trip thus skips a
+//! whole term (Raft paper, end of 5.3).
 
 use bytes::Bytes;
 use types::marks::{buggify, mutant, sometimes};
@@ -36,11 +37,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let refusal = if self.config.max_entry_bytes < data.len() {
                 let (bytes, max) = (data.len(), self.config.max_entry_bytes);
                 Some(ProposeError::TooLarge { bytes, max })
-            // One entry always may, or a large one would never.
+            // Always accept a proposal if nothing is uncommitted. Otherwise an entry larger than
+            // the limit could never be proposed.
             } else if 0 < uncommitted
                 && self.config.max_uncommitted_bytes < uncommitted.saturating_add(data.len())
             {
-                sometimes!("raft: a proposal is refused because too much is under way");
+                sometimes!("raft: proposal rejected by uncommitted size limit");
                 Some(ProposeError::Busy { uncommitted })
             } else {
                 None
@@ -58,7 +60,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok((start..self.log.last_index() + 1, self.term))
     }
 
-    /// Whether this node takes proposals now: how many bytes are under way, or why not.
+    /// Checks that this node can accept proposals. Returns the current number of uncommitted bytes.
     pub(crate) fn may_propose(&self) -> Result<usize, ProposeError> {
         let Role::Leader(leader) = &self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
@@ -72,7 +74,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(leader.uncommitted_bytes)
     }
 
-    /// Entries were appended by this leader; `uncommitted` bytes are under way now.
+    /// Updates the leader's state after it has appended proposals. `uncommitted` is the new total
+    /// of uncommitted bytes.
     pub(crate) fn proposed(&mut self, uncommitted: usize) {
         let (last, id) = (self.log.last_index(), self.config.id);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -87,7 +90,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// These entries were handed out as committed: so much less is under way.
+    /// Subtracts the newly delivered `committed` entries from the leader's uncommitted size.
     pub(crate) fn no_longer_uncommitted(&mut self, committed: &[Entry]) {
         let Role::Leader(leader) = &mut self.role else { return };
         for entry in committed.iter().filter(|entry| leader.first_own <= entry.index) {
@@ -95,7 +98,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Sends every follower what it lacks.
+    /// Sends each follower the entries, commit index or snapshot that it needs.
     pub(crate) fn send_appends(&mut self) {
         let (id, term, now) = (self.config.id, self.term, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -117,11 +120,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
                     Err(StorageError::Compacted) => {
                         match log.storage.snapshot(log.first_index() - 1, to) {
                             Ok(snapshot) => {
-                                sometimes!("raft: a follower gets a snapshot");
+                                sometimes!("raft: snapshot sent to follower");
                                 progress.become_snapshot(snapshot.meta.index, now);
                                 send(MessageBody::Snapshot(Box::new(snapshot)));
                             }
-                            // It is being made. The next answer to a heartbeat asks again.
+                            // The snapshot is still being generated. Retry after the next heartbeat
+                            // response.
                             Err(_) => progress.become_probe(progress.next, true),
                         }
                         break;
@@ -135,7 +139,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Whether some follower lacks something that may be sent now.
+    /// Returns whether an append or snapshot can be sent to any follower now.
     pub(crate) fn has_appends(&self) -> bool {
         let Some(leader) = self.role.leader().filter(|leader| leader.must_look) else {
             return false;
@@ -159,14 +163,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         let matched = index + entries.len() as u64;
         if matched < self.log.committed() {
-            // All of it is old: committed here, so the leader has it too.
+            // The append is stale. The log matches the leader's up to the commit index, so
+            // acknowledge that.
             return self.answer_append(from, self.log.committed(), None);
         }
         if !self.log.has(index, log_term)?
             && self.log.committed() <= index
             && !(mutant!("append_skips_prev_check") && index <= self.log.last_index())
         {
-            sometimes!("raft: an append is rejected");
+            sometimes!("raft: append rejected");
             let (hint_index, hint_term) = self.log.meet(index, log_term)?;
             let hint = RejectHint { index: hint_index, term: hint_term };
             return self.answer_append(from, index, Some(hint));
@@ -179,20 +184,22 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.answer_append(from, matched, None)
     }
 
-    /// The leader of the present term has told the owner that everything up to `index` is committed, and that this node has
-    /// acknowledged it.
+    /// Advances the commit index to `index`, which the driver learned from the current leader
+    /// outside of Raft messages. The leader must have confirmed both that `index` is committed and
+    /// that this node has acknowledged it.
     pub fn learn_commit(&mut self, index: u64) {
         self.hear_commit(index.min(self.log.last_index()));
         self.check_invariants();
     }
 
-    /// Another node says that everything up to `index` is committed; it is in this log.
+    /// Commits up to `index`, which another node has reported as committed. The local log must
+    /// match up to `index`.
     pub(crate) fn hear_commit(&mut self, index: u64) {
         self.told_commit = self.told_commit.max(index);
         self.log.commit_to(index);
     }
 
-    /// Answers an append or a snapshot, when what was just taken is durable.
+    /// Queues the response to an append or snapshot. It is sent once the received data is durable.
     pub(crate) fn answer_append(
         &mut self,
         to: u64,
@@ -212,14 +219,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         reject: Option<RejectHint>,
     ) -> Result<(), Error> {
         let (last, now) = (self.log.last_index(), self.now);
-        let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // deposed meanwhile
+        let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // No longer the leader.
         let Some(progress) = leader.get_mut(from) else {
-            return Err(Error::UnknownPeer { from }); // removed meanwhile
+            return Err(Error::UnknownPeer { from }); // The peer has since been removed.
         };
         progress.hear(now);
         let Some(hint) = reject else {
             if last < index || index < commit {
-                return Err(Error::Malformed("commit <= index <= what was sent"));
+                return Err(Error::Malformed("append response index is past the leader's log or below its own commit index"));
             }
             progress.committed = progress.committed.max(commit);
             progress.sent_commit = progress.sent_commit.max(progress.committed);
@@ -235,15 +242,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Ok(());
         }
         match progress.state {
-            // An old answer: it has been sent more since, and has taken it.
+            // The rejection is stale, because the follower has since acknowledged this index.
             ProgressState::Replicate { .. } if index <= progress.matched => return Ok(()),
             ProgressState::Replicate { .. } => {
-                sometimes!("raft: an append that was sent ahead is rejected");
+                sometimes!("raft: pipelined append rejected");
                 progress.ahead = 1;
             }
-            // Only the answer to the one append that is under way counts.
+            // Ignore rejections of anything but the current probe.
             ProgressState::Probe { .. } if index != progress.next - 1 => return Ok(()),
-            // It has acknowledged that: the answer is older still.
+            // The follower has already acknowledged this index, so the rejection is stale.
             ProgressState::Probe { .. } if index <= progress.matched => return Ok(()),
             ProgressState::Probe { .. } => {}
             ProgressState::Snapshot { .. } => return Ok(()),
@@ -256,13 +263,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// A follower has the log up to `index`, durably.
+    /// Handles a follower's acknowledgement that it has persisted the log up to `index`.
     fn matched(&mut self, from: u64, index: u64) -> Result<(), Error> {
         let Role::Leader(leader) = &mut self.role else { return Ok(()) };
         let Some(progress) = leader.get_mut(from) else { return Ok(()) };
         let is_news = progress.matches(index);
         match progress.state {
-            // The answer to the probe, or news: the logs meet at `matched`.
+            // The probe succeeded or the match index advanced, so start pipelining from
+            // `matched + 1`.
             ProgressState::Probe { .. } if is_news || progress.next == progress.matched + 1 => {
                 progress.become_replicate();
             }
@@ -280,8 +288,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Commits what a quorum has. Only an entry of the leader's own term is committed by counting; those before it are
-    /// committed with it (Raft paper, figure 8 shows the loss otherwise).
+    /// Advances the commit index to the highest index that a quorum has persisted.
+    ///
+    /// Only entries from the leader's own term are committed by counting replicas. Earlier entries
+    /// commit along with them. Figure 8 of the Raft paper shows how committed entries could be lost
+    /// otherwise.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let candidate =
@@ -297,13 +308,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// A message to a follower was lost: what was sent ahead may be lost as well.
+    /// Stops pipelining to `peer` after a send failure, because other in-flight appends may be lost
+    /// too.
     pub(crate) fn on_unreachable(&mut self, peer: u64) {
         let Some(progress) = self.role.leader_mut().and_then(|leader| leader.get_mut(peer)) else {
             return;
         };
         if matches!(progress.state, ProgressState::Replicate { .. }) && peer != self.config.id {
-            // Wait for a sign of life: an answer to a heartbeat.
+            // Pause probing until the peer responds to a heartbeat.
             progress.become_probe(progress.matched + 1, true);
         }
     }
@@ -318,7 +330,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 && 0 < retry
                 && u64::from(retry) <= now - since
             {
-                sometimes!("raft: nobody said what became of a snapshot");
+                sometimes!("raft: in-flight snapshot timed out");
                 progress.become_probe(progress.matched + 1, true);
             }
         }
@@ -334,13 +346,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         let is_awaited = self.log.held().is_some();
         let Role::Leader(leader) = &mut self.role else { return };
-        // A round may have been lost, and whoever reads waits for its answers.
+        // Never skip a heartbeat while a read, removal or transfer is waiting for responses. The
+        // previous round may have been lost.
         let is_awaited = is_awaited
             || leader.reads.is_awaited()
             || leader.removed_at.is_some()
             || leader.transfer.is_some();
         if self.config.heartbeat_ticks <= leader.heartbeat_elapsed {
-            // Who has acknowledged entries has heard from this leader.
+            // Skip the heartbeat if every follower has acknowledged a recently appended entry,
+            // which proves that it has heard from this leader.
             let id = self.config.id;
             let others = leader.progress.iter().filter(|progress| progress.id != id);
             let least = others.map(|progress| progress.matched).min();
@@ -354,14 +368,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Begins a round of heartbeats.
+    /// Starts a new heartbeat round.
     pub(crate) fn broadcast_heartbeat(&mut self) {
         let (id, term, now) = (self.config.id, self.term, self.now);
         let committed = self.log.committed();
         let Role::Leader(leader) = &mut self.role else { return };
         leader.heartbeat_elapsed = 0;
         let round = leader.reads.begin_round(now, committed, &self.config);
-        // Who leads only until others know something asks them without waiting for their answer.
+        // A removed leader is waiting for the followers to report that its removal is committed.
+        // Probe them now, without waiting for their heartbeat responses.
         if let Some(awaited) = leader.removed_at.or(self.log.held()) {
             for progress in &mut leader.progress {
                 if let ProgressState::Replicate { must_ask, .. } = &mut progress.state {
@@ -379,7 +394,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             let body = MessageBody::Heartbeat { commit, round };
             self.messages.push(Message { from: id, to: progress.id, term, body });
         }
-        // The others may have been removed since somebody began to wait: then nobody answers.
+        // If all other voters were removed while a read was pending, no response will arrive to
+        // confirm the round.
         if leader.reads.is_awaited() {
             self.confirm_rounds();
         }
@@ -390,7 +406,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if mutant!("heartbeat_commits_unmatched") {
             self.hear_commit(commit.min(last));
         } else if last < commit {
-            // The leader knows that this node has had it: the disk has lost what it had promised.
+            // This node acknowledged entries up to `commit`, so its disk has lost durable entries.
             return Err(Error::Divergence { from, index: commit });
         } else {
             self.hear_commit(commit);
@@ -401,11 +417,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     pub(crate) fn on_heartbeat_response(&mut self, from: u64, round: u64) -> Result<(), Error> {
         let (last, now) = (self.log.last_index(), self.now);
-        let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // deposed meanwhile
+        let Role::Leader(leader) = &mut self.role else { return Ok(()) }; // No longer the leader.
         if leader.reads.last_round() < round {
-            return Err(Error::Malformed("an answer to a round that has not begun"));
+            return Err(Error::Malformed("heartbeat response for a round that has not started"));
         }
-        // A leader that is no member any more waits until the others know it; who was told may have answered in vain.
+        // A removed leader waits until the followers report that its removal is committed. Probe
+        // again if such a report may have been lost.
         let awaited_commit = leader.removed_at.or(self.log.held()).unwrap_or(0);
         let Some(progress) = leader.get_mut(from) else {
             return Err(Error::UnknownPeer { from });
@@ -415,7 +432,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let is_behind = progress.matched < last || progress.committed < awaited_commit;
         match &mut progress.state {
             ProgressState::Probe { is_waiting } => *is_waiting = false,
-            // What was sent ahead may be lost. If it is not, the question costs one empty append.
+            // Pipelined appends may have been lost. If they were not, the probe costs only one
+            // empty append.
             ProgressState::Replicate { must_ask, .. } => *must_ask = is_behind,
             ProgressState::Snapshot { .. } => {}
         }
@@ -426,8 +444,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Tells the followers what is committed, with the next Ready, though [`Config::lazy_commit`] would have it wait: it
-    /// is more than data.
+    /// Sends the commit index to the followers in the next Ready, overriding
+    /// [`Config::lazy_commit`]. Use this for entries that followers should apply promptly, unlike
+    /// ordinary writes.
     pub fn tell_commit(&mut self) {
         let committed = self.log.committed();
         if let Role::Leader(leader) = &mut self.role
@@ -438,7 +457,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Looks at the followers with the next Ready.
+    /// Makes the next Ready check whether any follower needs an append.
     pub(crate) fn look(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.must_look = true;
@@ -446,8 +465,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 }
 
-/// Whether there is something to send to this follower, and it may be sent. That something up to `to_tell` is committed
-/// is worth a message of its own.
+/// Returns whether the follower needs an append and flow control allows one. Commit indexes up to
+/// `commit_to_send` justify an append even without entries.
 fn lacks<S: Storage>(progress: &Progress, log: &Log<S>, config: &Config, to_tell: u64) -> bool {
     let has_entries = progress.next <= log.last_index();
     let has_commit = progress.sent_commit < to_tell.min(progress.next - 1);
@@ -464,7 +483,8 @@ fn lacks<S: Storage>(progress: &Progress, log: &Log<S>, config: &Config, to_tell
     }
 }
 
-/// The next append for this follower; notes that it is sent. Errors: `Compacted` if what it needs is gone.
+/// Builds the next append for a follower and records it as sent. Returns `Compacted` if the
+/// follower needs a snapshot.
 fn append_for<S: Storage>(
     progress: &mut Progress,
     log: &Log<S>,
@@ -475,7 +495,8 @@ fn append_for<S: Storage>(
         return Err(StorageError::Compacted);
     }
     let index = progress.next - 1;
-    // A leader's log has its own term from its first entry on; that saves the look-up.
+    // All entries from `term_start_index` onwards have the leader's term, so no log lookup is
+    // needed.
     let log_term = if first_own <= index { term } else { log.term(index)? };
     let end = log.last_index() + 1;
     let may_have_entries = match &progress.state {
@@ -507,10 +528,12 @@ fn append_for<S: Storage>(
 }
 
 impl Leader {
-    /// Up to where followers are told at once what is committed.
+    /// Returns the commit index to send to followers immediately, even if there are no entries to
+    /// send.
     fn to_tell<S: Storage>(&self, log: &Log<S>, config: &Config) -> u64 {
         let committed = log.committed();
-        // Its first commit says that it leads; who reads from followers, or waits for them to know, waits for this.
+        // Bypass `lazy_commit` for the first commit of the term, and whenever follower reads, a
+        // removal or a transfer depend on the commit index.
         let is_awaited = self.reads.serves_followers
             || self.to_tell < self.first_own
             || self.removed_at.is_some()
@@ -519,7 +542,7 @@ impl Leader {
         if is_awaited || !config.lazy_commit { committed } else { self.to_tell.min(committed) }
     }
 
-    /// The voter that is furthest, other than `id`: the best successor.
+    /// Returns the active voter with the highest match index, excluding `id`.
     pub(crate) fn furthest(&self, is_voter: impl Fn(u64) -> bool, id: u64) -> Option<u64> {
         let mut candidates: Vec<&Progress> = self
             .progress

@@ -1,12 +1,12 @@
-//! What a node is, with what it knows only as that, and the ways from one role to another.
+//! Raft roles, their role-specific state, and the transitions between them.
 //!
 //! ```text
-//!               timeout                  could win              quorum
+//!               timeout                 wins pre-vote           wins vote
 //!   follower ───────────▶ pre-candidate ───────────▶ candidate ────────▶ leader
 //!      ▲                        │                        │                  │
 //!      └────────────────────────┴────────────────────────┴──────────────────┘
-//!                a leader of this term, a higher term, a quorum against it,
-//!                          or (leader) no quorum heard of
+//!           discovers the current leader or a higher term, loses the vote,
+//!                       or (as leader) fails the quorum check
 //! ```
 
 use types::marks::{mutant, sometimes};
@@ -23,7 +23,7 @@ use crate::{
     transfer::Transfer,
 };
 
-/// A node's role and what it knows in it.
+/// A node's role, with the state specific to that role.
 #[derive(Debug)]
 pub(crate) enum Role {
     Follower,
@@ -32,33 +32,35 @@ pub(crate) enum Role {
     Leader(Box<Leader>),
 }
 
-/// Who has answered in an election, and how.
+/// The votes received in an election, as `(voter, granted)` pairs.
 #[derive(Debug, Default)]
 pub(crate) struct Votes(pub(crate) Vec<(u64, bool)>);
 
-/// What only a leader knows.
+/// The state that only a leader keeps.
 #[derive(Debug)]
 pub(crate) struct Leader {
-    /// The members, and itself whether it is one or not, by id.
+    /// The progress of each member, sorted by id. Includes the leader even if it has been removed.
     pub(crate) progress: Vec<Progress>,
-    /// The first entry of its term: the no-op.
+    /// The index of the no-op entry that starts this leader's term.
     pub(crate) first_own: u64,
-    /// Something may be there to send.
+    /// Whether the next Ready must check if any follower needs an append.
     pub(crate) must_look: bool,
-    /// Followers are told that everything up to here is committed, even if nothing else is to be said.
+    /// The commit index to send to followers even if there are no entries to send.
     pub(crate) to_tell: u64,
     pub(crate) appended: Appended,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) quorum_elapsed: u32,
     pub(crate) transfer: Option<Transfer>,
-    /// A successor was asked to campaign in this term, and may do so at any later time: no lease any more.
+    /// Whether `TimeoutNow` was sent in this term. The transferee may campaign at any later time,
+    /// so the lease is disabled for the rest of the term.
     pub(crate) has_abdicated: bool,
     pub(crate) reads: Reads,
-    /// Bytes of its own proposals that were not handed out as committed.
+    /// The payload bytes proposed in this term that have not yet been delivered as committed.
     pub(crate) uncommitted_bytes: usize,
-    /// No change of the members is proposed before this is applied.
+    /// No conf change may be proposed until this index is applied.
     pub(crate) pending_conf_index: u64,
-    /// It is no voter any more. It leads until a quorum of the others knows that this index is committed.
+    /// The commit index at which this leader stopped being a voter. It keeps leading until a quorum
+    /// of the remaining voters knows that this index is committed.
     pub(crate) removed_at: Option<u64>,
 }
 
@@ -88,7 +90,7 @@ impl Role {
 }
 
 impl Votes {
-    /// Notes an answer; the first one of each voter counts.
+    /// Records a vote. Only the first response from each voter counts.
     pub(crate) fn note(&mut self, id: u64, granted: bool) {
         if self.of(id).is_none() {
             self.0.push((id, granted));
@@ -109,20 +111,22 @@ impl Leader {
         self.progress.iter_mut().find(|progress| progress.id == id)
     }
 
-    /// Whether something of its own term is committed: then it knows all that is.
+    /// Returns whether the leader has committed an entry in its term. Only then is its commit index
+    /// known to be current.
     pub(crate) fn has_committed_own<S: Storage>(&self, log: &Log<S>) -> bool {
         self.first_own <= log.committed()
     }
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Follows `leader` (0: nobody known) in `term`, which is not before the node's own. A vote is kept within its
-    /// term.
+    /// Becomes a follower of `leader` (0 if unknown) in `term`, which must not be lower than the
+    /// current term. The vote is kept if the term is unchanged.
     ///
-    /// A follower that only learns of a newer term goes on waiting as it did (Raft paper, 5.2): a candidate that can't
-    /// win would otherwise keep everybody from campaigning who waits longer than it does.
+    /// A follower that only learns of a newer term keeps its election timer running (Raft paper
+    /// 5.2). Otherwise a candidate that cannot win could keep resetting the timers of nodes with
+    /// longer timeouts, and they would never campaign.
     pub(crate) fn become_follower(&mut self, term: u64, leader: u64) {
-        assert!(self.term <= term, "terms do not go back");
+        assert!(self.term <= term, "term must not decrease");
         let goes_on_waiting = leader == 0 && matches!(self.role, Role::Follower);
         if self.term < term {
             self.term = term;
@@ -137,23 +141,23 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn become_pre_candidate(&mut self) {
-        assert!(!matches!(self.role, Role::Leader(_)), "a leader does not campaign");
+        assert!(!matches!(self.role, Role::Leader(_)), "invalid transition from leader to pre-candidate");
         self.give_up_reads();
         if mutant!("pre_vote_persists_term") {
             self.term += 1;
             self.vote = 0;
         }
         let mut votes = Votes::default();
-        // Nothing is promised by a pre-vote, so the node's own counts at once.
+        // A pre-vote needs no durable state, so the node's own pre-vote counts immediately.
         votes.note(self.config.id, true);
         self.role = Role::PreCandidate(votes);
         self.leader = 0;
         self.reset_election_timeout();
     }
 
-    /// Begins a new term and votes for itself. The vote counts when it is durable.
+    /// Increments the term and votes for itself. The vote is counted once it is durable.
     pub(crate) fn become_candidate(&mut self) {
-        assert!(!matches!(self.role, Role::Leader(_)), "a leader does not campaign");
+        assert!(!matches!(self.role, Role::Leader(_)), "invalid transition from leader to candidate");
         self.give_up_reads();
         self.term += 1;
         self.vote = self.config.id;
@@ -162,11 +166,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.reset_election_timeout();
     }
 
-    /// Leads, and begins with an entry of its own term: only with that the entries before it commit, and only then it
-    /// knows what is committed (thesis 3.6.2, 6.4).
+    /// Becomes leader and appends a no-op entry. Committing that entry commits all entries from
+    /// earlier terms and brings the leader's commit index up to date (thesis 3.6.2 and 6.4).
     pub(crate) fn become_leader(&mut self) {
-        assert!(matches!(self.role, Role::Candidate(_)), "only a candidate is elected");
-        sometimes!("raft: a leader is elected");
+        assert!(matches!(self.role, Role::Candidate(_)), "only a candidate can become leader");
+        sometimes!("raft: leader elected");
         let id = self.config.id;
         let last = self.log.last_index();
         let now = self.now;
@@ -189,18 +193,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
             has_abdicated: false,
             reads: Reads::default(),
             uncommitted_bytes: 0,
-            // Somebody before may have proposed a change; it is settled when the no-op is applied.
+            // An earlier leader may have left a pending conf change. Block new ones until the no-op
+            // is applied.
             pending_conf_index: first_own,
             removed_at: None,
         }));
         self.leader = id;
         self.reset_election_timeout();
         let index = self.append_own(EntryKind::Normal, bytes::Bytes::new());
-        debug_assert_eq!(index, first_own, "the no-op is the first entry of the term");
+        debug_assert_eq!(index, first_own, "no-op must be the first entry of the term");
         self.note_own_progress();
     }
 
-    /// The leader's own log, as far as it is durable, counts like a follower's.
+    /// Sets the leader's own match index to its persisted index, so that it counts towards the
+    /// quorum like a follower.
     pub(crate) fn note_own_progress(&mut self) {
         let (last, id, now) = (self.log.last_index(), self.config.id, self.now);
         let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };

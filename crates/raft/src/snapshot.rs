@@ -1,5 +1,8 @@
-//! Snapshots (Raft paper, section 7): the follower's side, and what becomes of one that was sent. When to send one is
-//! replication's business: when the entries that a follower needs are gone.
+//! Snapshot handling (Raft paper, section 7): restoring a snapshot on a follower, and tracking a
+//! sent snapshot on the leader.
+//!
+//! `replication.rs` decides when to send a snapshot, which is when a follower needs compacted
+//! entries.
 
 use types::marks::{mutant, sometimes};
 
@@ -16,23 +19,25 @@ use crate::{
 impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn on_snapshot(&mut self, from: u64, snapshot: Snapshot) -> Result<(), Error> {
         self.restore(snapshot)?;
-        // Everything up to the commit index is the leader's log; old or new, that is what it has to know.
+        // Acknowledge the commit index whether or not the snapshot was restored. The log matches
+        // the leader's up to there.
         self.answer_append(from, self.log.committed(), None)
     }
 
-    /// Takes a snapshot in place of the log, if it is newer than what is committed here. Returns whether it was.
+    /// Replaces the log with `snapshot`, unless the snapshot is stale or the log already contains
+    /// its last entry. Returns whether the log was replaced.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) -> Result<bool, Error> {
         let meta = &snapshot.meta;
         if meta.index <= self.log.agreed() {
             return Ok(false);
         }
         if self.log.has(meta.index, meta.term)? {
-            // The entries are all here; they need only be applied.
-            sometimes!("raft: a snapshot says only that entries are committed");
+            // The log already has all entries that the snapshot covers, so just commit them.
+            sometimes!("raft: snapshot only advances the commit index");
             self.hear_commit(meta.index);
             return Ok(false);
         }
-        sometimes!("raft: a snapshot replaces a log");
+        sometimes!("raft: snapshot replaces the log");
         if !mutant!("snapshot_keeps_old_conf") {
             self.conf = meta.conf.clone();
         }
@@ -40,8 +45,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(true)
     }
 
-    /// The storage has a snapshot that it did not have: the followers that wait for one are looked at with the next
-    /// Ready.
+    /// Reports that the storage has generated a new snapshot. The next Ready sends it to the
+    /// followers that are waiting for one.
     pub fn snapshot_made(&mut self) {
         let first = self.log.first_index();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -62,7 +67,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return;
         };
         let ProgressState::Snapshot { index, .. } = progress.state else { return };
-        // Its own answer is on its way and says more; or it is gone, and must not be hurried.
+        // Pause probing in both cases. After a success, the follower's append response is about to
+        // arrive. After a failure, the follower may be down, so wait for a heartbeat response.
         match status {
             SnapshotStatus::Finished => progress.become_probe(index + 1, true),
             SnapshotStatus::Failed => progress.become_probe(progress.matched + 1, true),

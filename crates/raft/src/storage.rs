@@ -1,7 +1,9 @@
-//! Where a node's past lies: the trait that the core reads through, and a twin in memory.
+//! The [`Storage`] trait, through which the core reads its log and state, and an in-memory
+//! implementation.
 //!
-//! The core only reads. It is the owner who writes, what [`Ready`](crate::Ready) says and in that order; what the owner
-//! has written is readable at once, before it is durable.
+//! The core never writes to storage. The driver writes the contents of each
+//! [`Ready`](crate::Ready), in order. Written data must be readable immediately, even before it is
+//! durable.
 
 use std::collections::VecDeque;
 
@@ -13,85 +15,99 @@ use crate::{
     membership::ConfState,
 };
 
-/// What a node reads of its own past.
+/// Read access to a node's stored log and state.
 ///
-/// The log in the storage covers `first_index ..= last_index`; of `first_index - 1` the term is known too. An empty log
-/// has `first_index == last_index + 1`.
+/// The stored log covers `first_index..=last_index`. The term of the entry at `first_index - 1` is
+/// also retained. An empty log has `first_index == last_index + 1`.
 pub trait Storage {
-    /// The hard state, and the members as of [`Config::applied`](crate::Config): not before and not after it, or a
-    /// change of the members would be missed or made twice.
+    /// Returns the hard state and the configuration. The configuration must be exactly the one at
+    /// [`Config::applied`](crate::Config), or a conf change would be skipped or applied twice.
     fn initial_state(&self) -> Result<(HardState, ConfState), StorageError>;
 
-    /// The entries `low ..  high`, as many as cost at most `max_bytes` ([`Entry::cost`]) together, at least one.
-    /// `low < high <= last_index + 1`. Errors: `Compacted` if `low < first_index`, `Unavailable` beyond the end.
+    /// Returns the entries in `low..high`, limited to a total [`Entry::cost`] of `max_bytes`, but
+    /// at least one. Requires `low < high <= last_index + 1`.
+    ///
+    /// # Errors
+    /// Returns `Compacted` if `low < first_index`, and `Unavailable` if the range extends past the
+    /// end of the log.
     fn entries(&self, low: u64, high: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError>;
 
-    /// The term of the entry at `index`, from `first_index - 1` to `last_index`. Errors as of `entries`.
+    /// Returns the term of the entry at `index`, which must be in `first_index - 1..=last_index`.
+    ///
+    /// # Errors
+    /// Returns `Compacted` if `index` is below that range, and `Unavailable` if it is above.
     fn term(&self, index: u64) -> Result<u64, StorageError>;
 
-    /// The first entry that is there.
+    /// Returns the index of the first entry that has not been compacted.
     fn first_index(&self) -> u64;
 
-    /// The last entry that is there.
+    /// Returns the index of the last entry.
     fn last_index(&self) -> u64;
 
-    /// A snapshot that covers at least `request_index`, for node `to`. `Unavailable` while it is being made: the core
-    /// asks again when `to` answers a heartbeat.
+    /// Returns a snapshot for node `to` that covers at least `request_index`.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` while the snapshot is being generated. The core retries when `to`
+    /// responds to a heartbeat.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError>;
 }
 
-/// A storage in memory: for tests, the simulator and measurements. What it "persists" is there at once; a test that
-/// wants to lose something keeps copies.
+/// An in-memory [`Storage`] for tests, the simulator and benchmarks. Writes take effect
+/// immediately. To simulate data loss, a test keeps an earlier clone.
 #[derive(Clone, Debug, Default)]
 pub struct MemStorage {
     hard_state: HardState,
-    /// The members of `initial_state`.
+    /// The configuration returned by `initial_state`.
     conf: ConfState,
-    /// The snapshot that is handed out, and by its meta the place before the first entry.
+    /// The latest snapshot, returned by `Storage::snapshot`.
     snapshot: Snapshot,
-    /// The place before the first entry; at or after `snapshot.meta.index`.
+    /// The index and term of the entry just before the first stored entry.
     base: (u64, u64),
     entries: VecDeque<Entry>,
 }
 
 impl MemStorage {
-    /// A storage of a group that has never done anything, with these voters.
+    /// Creates an empty storage for a new group with the given voters.
     pub fn new(voters: impl IntoIterator<Item = u64>) -> MemStorage {
         MemStorage { conf: ConfState::of_voters(voters), ..MemStorage::default() }
     }
 
-    /// Appends entries, which replace what is there from the first of them on. Entries that are compacted already are
-    /// skipped.
+    /// Appends entries, replacing all stored entries from the first one's index onwards. Entries
+    /// that are already compacted are skipped.
     ///
     /// # Panics
-    /// If there would be a gap: the owner has lost a Ready.
+    /// Panics if this would leave a gap in the log, which means that the driver has dropped a
+    /// Ready.
     pub fn append(&mut self, entries: &[Entry]) {
         let first = self.first_index();
         let Some(start) = entries.iter().position(|entry| first <= entry.index) else { return };
         let entries = &entries[start..];
         let at = entries[0].index;
-        assert!(at <= self.last_index() + 1, "a gap before index {at}");
+        assert!(at <= self.last_index() + 1, "log gap before index {at}");
         self.entries.truncate((at - first) as usize);
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Appends entries that are given away.
+    /// Like [`MemStorage::append`], but takes ownership of the entries to avoid cloning them.
     ///
     /// # Panics
-    /// As of [`MemStorage::append`].
+    /// Panics if this would leave a gap in the log.
     pub fn append_owned(&mut self, entries: Vec<Entry>) {
         let Some(at) = entries.first().map(|entry| entry.index) else { return };
         let first = self.first_index();
         if at < first {
             return self.append(&entries);
         }
-        assert!(at <= self.last_index() + 1, "a gap before index {at}");
+        assert!(at <= self.last_index() + 1, "log gap before index {at}");
         self.entries.truncate((at - first) as usize);
         self.entries.extend(entries);
     }
 
-    /// Replaces everything up to the snapshot, and everything after it: the log is empty then. A snapshot that is not
-    /// newer than what is compacted changes nothing and gives `Compacted`.
+    /// Replaces the entire log with `snapshot`, including any entries after it.
+    ///
+    /// # Errors
+    /// Returns `Compacted` and changes nothing if `snapshot` is not newer than the current
+    /// snapshot.
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) -> Result<(), StorageError> {
         let SnapshotMeta { index, term, .. } = snapshot.meta;
         if index <= self.snapshot.meta.index {
@@ -106,8 +122,12 @@ impl MemStorage {
         Ok(())
     }
 
-    /// Keeps `data` as the snapshot at `index`, with the members `conf`; the log stays as it is. Errors: `Compacted`
-    /// if there is a newer one, `Unavailable` if the log does not reach that far.
+    /// Stores `data` as the snapshot at `index` with configuration `conf`. The log is not
+    /// compacted.
+    ///
+    /// # Errors
+    /// Returns `Compacted` if the current snapshot is at least as new, and `Unavailable` if `index`
+    /// is past the end of the log.
     pub fn create_snapshot(
         &mut self,
         index: u64,
@@ -122,8 +142,11 @@ impl MemStorage {
         Ok(())
     }
 
-    /// Forgets the entries up to `index`, inclusive. Errors: `Compacted` if they are gone already, `Unavailable` if
-    /// the log does not reach that far.
+    /// Discards all entries up to and including `index`.
+    ///
+    /// # Errors
+    /// Returns `Compacted` if `index` is already compacted, and `Unavailable` if it is past the end
+    /// of the log.
     pub fn compact(&mut self, index: u64) -> Result<(), StorageError> {
         if index < self.first_index() {
             return Err(StorageError::Compacted);
@@ -139,17 +162,17 @@ impl MemStorage {
         self.hard_state = hard_state;
     }
 
-    /// Sets the members that `initial_state` gives.
+    /// Sets the configuration returned by `initial_state`.
     pub fn set_conf_state(&mut self, conf: ConfState) {
         self.conf = conf;
     }
 
-    /// The hard state.
+    /// Returns the hard state.
     pub fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// The log.
+    /// Returns an iterator over the stored entries.
     pub fn log(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter()
     }
@@ -201,7 +224,8 @@ impl Storage for MemStorage {
     }
 }
 
-/// How many entries from the front cost at most `max_bytes` together; at least one if there is one.
+/// Returns the number of leading entries whose total cost is at most `max_bytes`. The first entry
+/// always counts, even if it exceeds the limit.
 pub(crate) fn count_within<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     max_bytes: usize,
@@ -246,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "a gap before index 3")]
+    #[should_panic(expected = "log gap before index 3")]
     fn a_gap_is_the_owners_error() {
         MemStorage::new([1]).append(&[entry(3, 1)]);
     }

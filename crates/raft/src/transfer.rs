@@ -1,16 +1,21 @@
-//! Transfer of the leadership (thesis 3.10): the leader asks its successor to campaign at once, without pre-vote; voters
-//! don't wait for the leader's silence.
+//! Leader transfer (thesis 3.10). The leader tells the transferee to campaign immediately. The
+//! transferee skips the pre-vote, and voters grant their votes even though they have recently heard
+//! from the leader.
 //!
-//! Between a leader that takes no proposals any more and the next one nobody can write. So that this is short, and happens
-//! only if somebody takes over:
+//! Writes are unavailable from when the old leader stops accepting proposals until the new leader
+//! is elected. To keep that window short, and to avoid it if no node can take over, a transfer has
+//! three steps:
 //!
-//! 1. The leader begins a round of heartbeats, and leads on. Who answers it is there.
-//! 2. A candidate that has answered, and has the log as it was when the round began, is the **heir**. From now on the leader
-//!    takes no proposals; the heir lacks at most what came in meanwhile.
-//! 3. When the heir has that too, it is asked to campaign, and again with each round that it answers as a follower.
+//! 1. The leader starts a heartbeat round to find out which followers are alive. It keeps accepting
+//!    proposals.
+//! 2. An eligible follower becomes the **transferee** once it has acknowledged that round and has
+//!    caught up with the log as of the start of the round. The leader now rejects proposals. The
+//!    transferee is missing at most the entries proposed in the meantime.
+//! 3. Once the transferee has the entire log, the leader sends it `TimeoutNow`. The leader repeats
+//!    that after each further heartbeat round that the transferee acknowledges.
 //!
-//! Each of the two stretches, 1 and the rest, ends after an election timeout at the latest. Who is silent is never an heir,
-//! and costs nothing: neither writes nor the lease.
+//! Step 1 times out after an election timeout, and so do steps 2 and 3 together. An unresponsive
+//! node never becomes the transferee, so a transfer to it neither blocks writes nor ends the lease.
 
 use types::marks::sometimes;
 
@@ -23,31 +28,31 @@ use crate::{
     storage::Storage,
 };
 
-/// A transfer of the leadership that is under way.
+/// A leader transfer in progress.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(crate) wish: Wish,
-    /// Who was found to be able to take over: the leader takes no proposals any more.
+    /// The node chosen to take over. While this is set, the leader rejects proposals.
     pub(crate) heir: Option<u64>,
-    /// Ticks since the transfer began, or since there is an heir.
+    /// Ticks since the transfer started, or since the transferee was chosen.
     elapsed: u32,
-    /// Only who has answered this round of heartbeats, or a later one, is there.
+    /// A follower counts as alive only if it has acknowledged this heartbeat round or a later one.
     round: u64,
-    /// The last entry when the transfer began.
+    /// The leader's last index when the transfer started.
     last: u64,
 }
 
-/// Who is wanted as the next leader.
+/// The nodes that a leader transfer may choose from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wish {
-    /// This node.
+    /// The node with this id.
     Node(u64),
-    /// Whoever can, but none of these.
+    /// Any voter except the listed ones.
     AnybodyBut(Vec<u64>),
 }
 
 impl Transfer {
-    /// To whom it goes, as far as that is known; 0 is nobody.
+    /// Returns the id of the transfer target, or 0 if none has been chosen yet.
     pub(crate) fn target(&self) -> u64 {
         match self.wish {
             Wish::Node(target) => target,
@@ -57,19 +62,23 @@ impl Transfer {
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Asks that `target` lead. A follower passes that on to its leader. A transfer to the leader itself ends one that
-    /// is under way; one to somebody else replaces it. Whether it succeeds shows in [`Ready::role`](crate::Ready).
+    /// Starts a leader transfer to `target`. A follower forwards the request to its leader. The
+    /// outcome appears in [`Ready::role`](crate::Ready).
+    ///
+    /// A transfer to the leader itself aborts any transfer in progress. A transfer to a different
+    /// node replaces it.
     pub fn transfer_leader(&mut self, target: u64) -> Result<(), TransferError> {
         let result = self.transfer_to(target);
         self.check_invariants();
         result
     }
 
-    /// Has whoever can take over lead in place of this node, but nobody of `except`. Does nothing at a node that does not
-    /// lead, or hands over already.
+    /// Starts a leader transfer to any voter that is not in `except`. Does nothing if this node is
+    /// not the leader or a transfer is already in progress.
     ///
-    /// The voter with the next id comes first, and once it has missed a heartbeat any other: of several nodes that want to be
-    /// rid of the leadership none gives it back before the others were asked.
+    /// The voter with the next higher id, wrapping around, is preferred. After one heartbeat
+    /// interval, any other voter qualifies too. If several nodes want to give up leadership, this
+    /// order keeps them from passing it back and forth before the other voters have been tried.
     pub fn hand_over(&mut self, except: Vec<u64>) {
         if self.role.leader().is_some_and(|leader| leader.transfer.is_none()) {
             self.begin_transfer(Wish::AnybodyBut(except));
@@ -77,13 +86,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_invariants();
     }
 
-    /// Whether this node leads, and is handing over.
+    /// Returns whether this node is the leader and a leader transfer is in progress.
     pub fn is_handing_over(&self) -> bool {
         self.role.leader().is_some_and(|leader| leader.transfer.is_some())
     }
 
-    /// Whether this node leads though it has asked a successor to campaign, and is handing over no more. He may still do so at
-    /// any time: there is no lease in this term.
+    /// Returns whether this node is still the leader after sending `TimeoutNow` in a transfer that
+    /// has since ended. The transferee may still campaign at any time, so this leader has no lease
+    /// for the rest of its term.
     pub fn has_abdicated_in_vain(&self) -> bool {
         let leader = self.role.leader();
         leader.is_some_and(|leader| leader.has_abdicated && leader.transfer.is_none())
@@ -113,8 +123,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     fn begin_transfer(&mut self, wish: Wish) {
-        sometimes!("raft: a transfer begins");
-        // The answers also say who lacks entries that were lost on their way.
+        sometimes!("raft: leader transfer started");
+        // The heartbeat responses also trigger resending of any lost appends.
         self.broadcast_heartbeat();
         let last = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -123,7 +133,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         leader.must_look = true;
     }
 
-    /// `peer` has spoken: it may be who takes over.
+    /// Advances the transfer after a response from `peer`. Chooses `peer` as the transferee if it
+    /// qualifies, and sends it `TimeoutNow` once it has caught up.
     pub(crate) fn finish_transfer(&mut self, peer: u64) {
         let last = self.log.last_index();
         let Some(leader) = self.role.leader() else { return };
@@ -140,14 +151,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
             (transfer.heir, transfer.elapsed) = (Some(peer), 0);
         }
         if has_answered && matched == last {
-            // Who answers another round in this term has not heard it, or could not campaign yet.
+            // Resend if the transferee acknowledges another round in this term. It then either
+            // missed the message or could not campaign yet.
             transfer.round = next_round;
             leader.has_abdicated = true;
             self.send(peer, MessageBody::TimeoutNow);
         }
     }
 
-    /// Whether `peer` is among those who are wanted now.
+    /// Returns whether `peer` is currently an eligible target for `transfer`.
     fn may_inherit(&self, transfer: &Transfer, peer: u64) -> bool {
         let voters = &self.conf.voters;
         let except = match &transfer.wish {
@@ -167,18 +179,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Some(transfer) = &mut leader.transfer else { return };
         transfer.elapsed += 1;
         if self.config.election_ticks <= transfer.elapsed {
-            sometimes!("raft: a transfer is abandoned");
+            sometimes!("raft: leader transfer timed out");
             leader.transfer = None;
         }
     }
 
-    /// A follower passes on that somebody wants `target` to lead.
+    /// Handles a leader transfer request forwarded by a follower.
     pub(crate) fn on_transfer_leader(&mut self, from: u64, target: u64) -> Result<(), Error> {
         if !self.conf.contains(from) {
             return Err(Error::UnknownPeer { from });
         }
         if matches!(self.role, Role::Leader(_)) {
-            // Who asked is told by what happens.
+            // No response is sent. The requester sees the outcome as a leader change.
             let _ = self.transfer_to(target);
         }
         Ok(())

@@ -1,6 +1,9 @@
-//! The course's way of testing a node: inputs one by one, no Readies between them, messages and fields looked at
-//! afterwards. [`CourseNode`] is a node whose disk syncs at once, so that what the course expects in one Ready is there;
-//! the core itself has no such mode. Some tests set fields, for which there are doors here.
+//! A harness for the Raft tests ported from the TinyKV course.
+//!
+//! Those tests step a node one input at a time, without handling Readies, and then inspect its
+//! messages and fields. [`CourseNode`] persists every Ready synchronously, so the results are
+//! visible immediately, as the tests expect. The core itself has no synchronous mode. The harness
+//! also has setters for the internal fields that some tests modify.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +17,17 @@ use crate::{
     role::{Leader, Role},
 };
 
-/// A small generator with a seed (xorshift64*).
+/// A small seeded random number generator (xorshift64*).
 #[derive(Clone, Debug)]
 pub struct SeededRng(u64);
 
 impl SeededRng {
-    /// A generator that repeats itself for the same seed.
+    /// Creates a generator. The same seed always yields the same sequence.
     pub fn new(seed: u64) -> SeededRng {
         SeededRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// 32 random bits.
+    /// Returns 32 random bits.
     pub fn bits(&mut self) -> u32 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -39,19 +42,20 @@ impl Rng for SeededRng {
     }
 }
 
-/// A node as the course's tests see it.
+/// A node with synchronous storage and the interface that the course tests expect.
 #[derive(Debug)]
 pub struct CourseNode {
-    /// The node.
+    /// The wrapped Raft node.
     pub node: Node<MemStorage, SeededRng>,
     messages: Vec<Message>,
-    /// Entries that Readies have given to persist, since they were last looked at.
+    /// The entries persisted since the last call to `unstable_entries`.
     persisted: Vec<Entry>,
-    /// Committed entries that were handed out and not taken.
+    /// The committed entries delivered since the last call to `next_entries`.
     committed: Vec<Entry>,
 }
 
-/// The course's settings: no pre-vote and no check of the quorum, which it does not know.
+/// Returns the settings for course tests. Pre-vote and CheckQuorum are disabled, because the course
+/// does not have them.
 pub fn config(id: u64, election_ticks: u32, heartbeat_ticks: u32) -> Config {
     Config {
         election_ticks,
@@ -63,10 +67,11 @@ pub fn config(id: u64, election_ticks: u32, heartbeat_ticks: u32) -> Config {
 }
 
 impl CourseNode {
-    /// A node in a group of `peers`, with what the storage has.
+    /// Creates a node from `storage`. If `peers` is not empty, it replaces the stored
+    /// configuration.
     ///
     /// # Panics
-    /// If the storage can't be that of a node.
+    /// Panics if the stored state is invalid.
     pub fn new(
         id: u64,
         peers: &[u64],
@@ -77,16 +82,17 @@ impl CourseNode {
         if !peers.is_empty() {
             storage.set_conf_state(ConfState::of_voters(peers.iter().copied()));
         }
-        // The course's tests fill logs without a term; a node's term is never behind its log.
+        // The course tests fill the log without setting a term, but a node's term must be at least
+        // its last log term.
         let log_term = storage.log().map(|entry| entry.term).max().unwrap_or(0);
         let hard_state = storage.hard_state();
         storage.set_hard_state(HardState { term: hard_state.term.max(log_term), ..hard_state });
         let config = config(id, election_ticks, heartbeat_ticks);
-        let node = Node::new(config, storage, SeededRng::new(id)).expect("a node of the course");
+        let node = Node::new(config, storage, SeededRng::new(id)).expect("test storage and config should be valid");
         CourseNode { node, messages: Vec::new(), persisted: Vec::new(), committed: Vec::new() }
     }
 
-    /// Does everything that the node wants, at once.
+    /// Processes all pending Readies synchronously.
     pub fn pump(&mut self) {
         while self.node.has_ready() {
             let ready = self.node.ready();
@@ -94,8 +100,8 @@ impl CourseNode {
         }
     }
 
-    /// Takes Readies until there is no more to do and gives all of them as one: the course's Ready, in which an entry
-    /// may be both to persist and committed.
+    /// Processes all pending Readies and merges them into one. This mimics the course's Ready, in
+    /// which an entry can be both unstable and committed.
     pub fn merged_ready(&mut self) -> Ready {
         let mut merged = Ready::default();
         while self.node.has_ready() {
@@ -113,7 +119,7 @@ impl CourseNode {
     fn write(&mut self, ready: Ready) {
         let storage = self.node.storage_mut();
         if let Some(snapshot) = ready.snapshot {
-            storage.apply_snapshot(snapshot).expect("a node takes only newer snapshots");
+            storage.apply_snapshot(snapshot).expect("snapshot in a Ready should be newer than the stored one");
         }
         if let Some(hard_state) = ready.hard_state {
             storage.set_hard_state(hard_state);
@@ -126,7 +132,7 @@ impl CourseNode {
         self.committed.extend(ready.committed);
     }
 
-    /// What the node has sent since the last call, ordered by receiver.
+    /// Returns the messages sent since the last call, sorted by recipient.
     pub fn read_messages(&mut self) -> Vec<Message> {
         self.pump();
         let mut messages = std::mem::take(&mut self.messages);
@@ -134,19 +140,20 @@ impl CourseNode {
         messages
     }
 
-    /// The same in the order of sending, for a network.
+    /// Returns the messages sent since the last call, in send order.
     fn take_messages(&mut self) -> Vec<Message> {
         self.pump();
         std::mem::take(&mut self.messages)
     }
 
-    /// Entries that were given to persist since the last call: the course's unstable entries.
+    /// Returns the entries submitted for persisting since the last call. The course calls these
+    /// unstable entries.
     pub fn unstable_entries(&mut self) -> Vec<Entry> {
         self.pump();
         std::mem::take(&mut self.persisted)
     }
 
-    /// Committed entries that were not applied, which are applied now.
+    /// Returns the committed but unapplied entries, and marks them as applied.
     pub fn next_entries(&mut self) -> Vec<Entry> {
         self.pump();
         let entries = std::mem::take(&mut self.committed);
@@ -156,46 +163,46 @@ impl CourseNode {
         entries
     }
 
-    /// The course's MsgHup.
+    /// Starts an election, like `MsgHup` in the course.
     pub fn hup(&mut self) {
         self.node.campaign();
         self.pump();
     }
 
-    /// The course's MsgBeat.
+    /// Broadcasts a heartbeat, like `MsgBeat` in the course.
     pub fn beat(&mut self) {
         self.node.broadcast_heartbeat();
         self.pump();
     }
 
-    /// A tick.
+    /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.node.tick();
         self.pump();
     }
 
-    /// The course's MsgPropose.
+    /// Proposes a command, like `MsgPropose` in the course.
     pub fn propose(&mut self, data: &'static [u8]) -> Result<(u64, u64), ProposeError> {
         let result = self.node.propose(Bytes::from_static(data));
         self.pump();
         result
     }
 
-    /// A change of the members.
+    /// Proposes a conf change.
     pub fn propose_conf_change(&mut self, change: ConfChange) -> Result<(u64, u64), ProposeError> {
         let result = self.node.propose_conf_change(change);
         self.pump();
         result
     }
 
-    /// The course's MsgTransferLeader, sent to this node for `target`.
+    /// Requests a leader transfer to `target`, like `MsgTransferLeader` in the course.
     pub fn transfer_leader(&mut self, target: u64) -> Result<(), TransferError> {
         let result = self.node.transfer_leader(target);
         self.pump();
         result
     }
 
-    /// A message; also one that no correct peer sends, of which the course has some.
+    /// Steps a message without validating it, because some course tests send malformed messages.
     pub fn step(&mut self, from: u64, term: u64, body: MessageBody) -> Result<(), Error> {
         let message = Message { from, to: self.node.id(), term, body };
         let result = self.node.step_unchecked(message);
@@ -203,13 +210,13 @@ impl CourseNode {
         result
     }
 
-    /// Follows `leader` in `term`.
+    /// Becomes a follower of `leader` in `term`.
     pub fn become_follower(&mut self, term: u64, leader: u64) {
         self.node.become_follower(term, leader);
         self.forget_audit();
     }
 
-    /// Campaigns in the next term, without asking anybody.
+    /// Becomes a candidate in the next term, without sending vote requests.
     pub fn become_candidate(&mut self) {
         if matches!(self.node.role, Role::Leader(_)) {
             self.node.become_follower(self.node.term, 0);
@@ -218,7 +225,7 @@ impl CourseNode {
         self.forget_audit();
     }
 
-    /// Leads, without having been elected.
+    /// Makes this candidate the leader without counting votes.
     pub fn become_leader(&mut self) {
         self.node.become_leader();
         self.forget_audit();
@@ -242,7 +249,7 @@ impl CourseNode {
         self.node.log.commit_to(index);
     }
 
-    /// Makes a leader believe that a follower needs `next`.
+    /// Resets the leader's progress for follower `id` so that it probes at `next`.
     pub fn set_next(&mut self, id: u64, next: u64) {
         if let Some(progress) = self.node.role.leader_mut().and_then(|leader| leader.get_mut(id)) {
             progress.matched = 0;
@@ -251,67 +258,68 @@ impl CourseNode {
         }
     }
 
-    /// What a leader knows of a member: `matched` and `next`.
+    /// Returns the leader's `(matched, next)` indexes for member `id`.
     pub fn progress(&self, id: u64) -> Option<(u64, u64)> {
         let progress = self.node.role.leader().and_then(|leader: &Leader| leader.get(id));
         progress.map(|progress| (progress.matched, progress.next))
     }
 
-    /// Handles a snapshot, whoever sends it.
+    /// Restores a snapshot directly, without a message from a leader.
     pub fn handle_snapshot(&mut self, snapshot: Snapshot) {
-        // A leader that has it is at least in its term.
+        // A real snapshot message would carry at least the snapshot's term.
         self.node.term = self.node.term.max(snapshot.meta.term);
         self.forget_audit();
-        self.node.restore(snapshot).expect("a storage in memory");
+        self.node.restore(snapshot).expect("in-memory storage should not fail");
         self.pump();
     }
 
-    /// The role.
+    /// Returns the current role.
     pub fn role(&self) -> RoleKind {
         self.node.role().role
     }
 
-    /// The leader; 0 is nobody.
+    /// Returns the current leader, or 0 if unknown.
     pub fn leader(&self) -> u64 {
         self.node.role().leader
     }
 
-    /// The last index.
+    /// Returns the index of the last log entry.
     pub fn last_index(&self) -> u64 {
         self.node.log.last_index()
     }
 
-    /// The commit index.
+    /// Returns the commit index.
     pub fn committed(&self) -> u64 {
         self.node.log.committed()
     }
 
-    /// The whole log.
+    /// Returns all entries in the log.
     ///
     /// # Panics
-    /// If the storage fails.
+    /// Panics if the storage read fails.
     pub fn log(&self) -> Vec<Entry> {
         let (first, last) = (self.node.log.first_index(), self.node.log.last_index());
         match first <= last {
-            true => self.node.log.entries(first, last + 1, usize::MAX).expect("it is there"),
+            true => self.node.log.entries(first, last + 1, usize::MAX).expect("log entries should be readable"),
             false => Vec::new(),
         }
     }
 
-    /// Commit index and log, to be compared: the course's `ltoa`.
+    /// Returns the commit index and log in a comparable form, like `ltoa` in the course.
     pub fn log_state(&self) -> (u64, Vec<(u64, u64, Bytes)>) {
         let entries = self.log().into_iter().map(|entry| (entry.term, entry.index, entry.data));
         (self.committed(), entries.collect())
     }
 
-    /// Fields were set by hand: rules about steps begin anew.
+    /// Resets the invariant checker's previous state, because a direct field change is not a valid
+    /// transition.
     fn forget_audit(&mut self) {
         self.node.audit = Audit::default();
     }
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// A step without [`Message::check`].
+    /// Steps a message without calling [`Message::check`].
     fn step_unchecked(&mut self, message: Message) -> Result<(), Error> {
         let result = self.dispatch(message);
         self.check_invariants();
@@ -319,17 +327,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 }
 
-/// The course's network: nodes, and holes that swallow everything.
+/// A synchronous test network. Messages to an id without a node are dropped, as with the course's
+/// black holes.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// The nodes; holes have none.
+    /// The nodes, keyed by id. Black holes have no entry.
     pub nodes: BTreeMap<u64, CourseNode>,
     cuts: BTreeSet<(u64, u64)>,
     ignored: BTreeSet<&'static str>,
 }
 
 impl Network {
-    /// A network of fresh nodes 1, 2, … where `true`, and holes where `false`.
+    /// Creates a network with ids from 1 to `is_node.len()`. Each id is a new node if its flag is
+    /// true, and a black hole otherwise.
     pub fn new(is_node: &[bool]) -> Network {
         let ids: Vec<u64> = (1..=is_node.len() as u64).collect();
         let nodes = ids.iter().zip(is_node).filter(|(_, is_node)| **is_node);
@@ -337,36 +347,36 @@ impl Network {
         Network { nodes: nodes.map(|(&id, _)| (id, node(id))).collect(), ..Network::default() }
     }
 
-    /// A network of these nodes.
+    /// Creates a network from existing nodes.
     pub fn of(nodes: impl IntoIterator<Item = CourseNode>) -> Network {
         let nodes = nodes.into_iter().map(|node| (node.node.id(), node)).collect();
         Network { nodes, ..Network::default() }
     }
 
-    /// The node.
+    /// Returns the node with the given id.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if the node does not exist.
     pub fn node(&mut self, id: u64) -> &mut CourseNode {
-        self.nodes.get_mut(&id).expect("there is such a node")
+        self.nodes.get_mut(&id).expect("node should exist")
     }
 
-    /// Does something at a node and delivers all that follows.
+    /// Runs `act` on node `id`, then delivers messages until the network is idle.
     pub fn at(&mut self, id: u64, act: impl FnOnce(&mut CourseNode)) {
         act(self.node(id));
         self.deliver(&[id]);
     }
 
-    /// Sends messages and delivers all that follows.
+    /// Steps a message on node `to`, then delivers messages until the network is idle.
     pub fn send(&mut self, from: u64, to: u64, term: u64, body: MessageBody) {
         if let Some(node) = self.nodes.get_mut(&to) {
-            // What it refuses it ignores.
+            // Rejected messages are dropped.
             let _ = node.step(from, term, body);
         }
         self.deliver(&[to]);
     }
 
-    /// Delivers what these nodes have said, and all that follows.
+    /// Delivers the pending messages from the nodes in `ids`, and all messages that they trigger.
     pub fn deliver(&mut self, ids: &[u64]) {
         let mut queue = std::collections::VecDeque::new();
         for id in ids {
@@ -385,24 +395,24 @@ impl Network {
         }
     }
 
-    /// Nothing passes between the two any more.
+    /// Drops all messages between `a` and `b`, in both directions.
     pub fn cut(&mut self, a: u64, b: u64) {
         self.cuts.extend([(a, b), (b, a)]);
     }
 
-    /// Nothing passes between the node and all others any more.
+    /// Drops all messages to and from node `id`.
     pub fn isolate(&mut self, id: u64) {
         for other in (1..=8).filter(|&other| other != id) {
             self.cut(id, other);
         }
     }
 
-    /// Messages of this kind get lost.
+    /// Drops all messages of the given type.
     pub fn ignore(&mut self, kind: &'static str) {
         self.ignored.insert(kind);
     }
 
-    /// Everything passes again.
+    /// Heals all cuts and stops dropping message types.
     pub fn recover(&mut self) {
         self.cuts.clear();
         self.ignored.clear();

@@ -1,7 +1,7 @@
-//! How golden scripts draw what happens, to be read by people.
+//! Formats events and node state for golden script output.
 //!
-//! `n1@2` is node 1 in term 2, `3@2` the entry with index 3 and term 2, `a → b` a message that arrived and `a ⇥ b` one
-//! that did not.
+//! `n1@2` is node 1 in term 2, and `3@2` is the entry with index 3 and term 2. `a → b` is a
+//! delivered message, and `a ⇥ b` is a dropped one.
 
 use super::{Event, Machine};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     ProgressKind, Ready, RejectHint, RoleKind, RoleState, Transition,
 };
 
-/// One line for an event.
+/// Formats an event as one line.
 pub fn event(event: &Event) -> String {
     match event {
         Event::Delivered(message) => draw_message(message, '→'),
@@ -25,7 +25,7 @@ pub fn event(event: &Event) -> String {
     }
 }
 
-/// `n1@2 leads`, `n2@2 follows n1`, `n3 is down`.
+/// Formats a machine's role, for example `n1@2 leads`, `n2@2 follows n1` or `n3 is down`.
 pub fn role(machine: &Machine) -> String {
     match &machine.node {
         Some(node) => draw_role(node.id(), node.term(), node.role()),
@@ -44,7 +44,7 @@ fn draw_role(id: u64, term: u64, state: RoleState) -> String {
     format!("n{id}@{term} {role}")
 }
 
-/// Everything about a node in one line.
+/// Formats a node's status as one line.
 pub fn status(machine: &Machine) -> String {
     let Some(node) = &machine.node else { return role(machine) };
     let status = node.status();
@@ -72,7 +72,7 @@ pub fn status(machine: &Machine) -> String {
     line
 }
 
-/// A leader's view of the others, one line each.
+/// Formats a leader's replication progress, one line per follower.
 pub fn progress(machine: &Machine) -> Vec<String> {
     let Some(node) = &machine.node else { return Vec::new() };
     let status = node.status();
@@ -90,7 +90,7 @@ pub fn progress(machine: &Machine) -> Vec<String> {
         .collect()
 }
 
-/// The parts of a Ready, one line each.
+/// Formats a Ready, one line per item.
 pub fn ready(ready: &Ready) -> Vec<String> {
     let mut lines =
         vec![format!("ready {}{}", ready.number, if ready.must_sync { " sync" } else { "" })];
@@ -119,12 +119,13 @@ pub fn ready(ready: &Ready) -> Vec<String> {
     lines
 }
 
-/// Entries, with a blank between them.
+/// Formats entries, separated by spaces.
 pub fn entries(entries: &[Entry]) -> String {
     entries.iter().map(draw_entry).collect::<Vec<_>>().join(" ")
 }
 
-/// `3@2 "data"`, or `3@2` without data, or `3@2 {+4}` for a change of the members.
+/// Formats an entry as `3@2 "data"`, as `3@2` if it is empty, or as `3@2 {+4}` if it is a conf
+/// change.
 pub fn draw_entry(entry: &Entry) -> String {
     let Entry { term, index, kind, data } = entry;
     match kind {
@@ -143,7 +144,7 @@ pub fn draw_entry(entry: &Entry) -> String {
     }
 }
 
-/// `+4 ~5 -1`, `leave`.
+/// Formats a conf change, for example `+4 ~5 -1` (add voter, add learner, remove) or `leave`.
 pub fn draw_change(change: &ConfChange) -> String {
     let mut parts: Vec<String> = change
         .changes
@@ -163,7 +164,7 @@ pub fn draw_change(change: &ConfChange) -> String {
     parts.join(" ")
 }
 
-/// `{1 2 3}`, `{1 2 4 | 1 2 3, learners 5}`.
+/// Formats a configuration, for example `{1 2 3}`, or `{1 2 4 | 1 2 3, learners 5}` if it is joint.
 pub fn draw_conf(conf: &ConfState) -> String {
     let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
     let mut text = list(&conf.voters);
@@ -179,7 +180,7 @@ pub fn draw_conf(conf: &ConfState) -> String {
     format!("{{{text}}}")
 }
 
-/// `n1@2 → n2 Append 3@2 [4@2 "x"] commit=3`.
+/// Formats a message, for example `n1@2 → n2 Append 3@2 [4@2 "x"] commit=3`.
 pub fn draw_message(message: &Message, arrow: char) -> String {
     let Message { from, to, term, body } = message;
     let what = match body {

@@ -1,8 +1,10 @@
-//! A group in a box: nodes with disks and applications, and a network between them that does what it is told.
-//! Everything is deterministic. For golden scripts and tests; the simulator has a world of its own.
+//! A deterministic in-memory Raft group for golden scripts and tests. Each node has a simulated
+//! disk and state machine, and the test controls the network. The simulator has its own harness and
+//! does not use this one.
 //!
-//! A disk has two sides: what the node reads, which is there at once, and what is durable, which follows when a write
-//! is synced. A crash leaves the second. Applications keep what they have applied.
+//! Each node has two copies of its storage. The node reads from one, which reflects writes
+//! immediately. The other is updated only by a simulated fsync, and is the one that survives a
+//! crash. Applied state always survives a crash.
 
 pub mod course;
 pub mod draw;
@@ -14,7 +16,8 @@ use crate::{
     ReadState, Ready, Rng, RoleState, Snapshot, SnapshotMeta, Storage,
 };
 
-/// Draws always the same number, so that a script can say which node times out when.
+/// An [`Rng`] that always returns the same offset, so that a script controls when each node times
+/// out.
 #[derive(Clone, Copy, Debug)]
 pub struct FixedRng(pub u32);
 
@@ -24,29 +27,30 @@ impl Rng for FixedRng {
     }
 }
 
-/// The nodes of a [`Group`].
+/// The node type used in a [`Group`].
 pub type TestNode = Node<MemStorage, FixedRng>;
 
-/// A machine of a [`Group`]: a node or its remains, a disk, and what was applied.
+/// A simulated machine in a [`Group`]: a Raft node with its disk and state machine.
 #[derive(Debug)]
 pub struct Machine {
-    /// The settings with which the node starts.
+    /// The settings used to start the node.
     pub config: Config,
-    /// The node; `None` while it is down.
+    /// The Raft node, or `None` while the machine is down.
     pub node: Option<TestNode>,
-    /// What is durable.
+    /// The durable storage, which survives a crash.
     pub disk: MemStorage,
-    /// Whether syncs stand still.
+    /// Whether fsyncs are stalled.
     pub is_stalled: bool,
-    /// Whether the application stands still.
+    /// Whether applying entries is paused.
     pub is_slow: bool,
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     applied_term: u64,
-    /// The members as of there.
+    /// The configuration as of `applied`.
     pub conf: ConfState,
-    /// The data that were applied, as text; a snapshot carries them on.
+    /// The state machine: the payloads of the applied entries, as strings. Snapshots contain this
+    /// list.
     pub state: Vec<String>,
     writes: VecDeque<PendingWrite>,
     to_apply: VecDeque<Entry>,
@@ -62,54 +66,55 @@ struct PendingWrite {
     messages: Vec<Message>,
 }
 
-/// Something that happened, for [`draw`].
+/// An event in a [`Group`], formatted by [`render`].
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A message arrived.
+    /// A message was delivered.
     Delivered(Message),
-    /// A message did not.
+    /// A message was dropped.
     Lost(Message),
-    /// A node refused a message.
+    /// The given node rejected a message.
     Refused(u64, Error),
-    /// An entry was applied.
+    /// The given node applied an entry.
     Applied(u64, Entry),
-    /// The state of an application was replaced.
+    /// The given node restored its state machine from a snapshot.
     Restored(u64, SnapshotMeta),
-    /// A read was answered, after what it had to wait for was applied.
+    /// The given node served a read after applying its read index.
     Read(u64, ReadState),
-    /// A read was given up.
+    /// A read failed. Contains the node id and the read context.
     ReadRefused(u64, u64),
-    /// A node changed its role or its leader: its id, its term, and what it is now.
+    /// A node's role or leader changed. Contains the node id, its term and its new state.
     Role(u64, u64, RoleState),
 }
 
-/// Machines and the network between them.
+/// A set of simulated machines and the network between them.
 #[derive(Debug, Default)]
 pub struct Group {
-    /// The machines, by id.
+    /// The machines, keyed by node id.
     pub machines: BTreeMap<u64, Machine>,
-    /// Messages under way, in order.
+    /// The in-flight messages, in send order.
     pub network: VecDeque<Message>,
-    /// Directions in which nothing arrives.
+    /// The `(from, to)` links on which all messages are dropped.
     pub cuts: BTreeSet<(u64, u64)>,
-    /// Kinds of messages that get lost.
+    /// The names of the message types that are dropped.
     pub lost_kinds: BTreeSet<String>,
-    /// What happened since the last look.
+    /// The events recorded since the test last drained this list.
     pub events: Vec<Event>,
 }
 
 impl Machine {
-    /// The node.
+    /// Returns the Raft node.
     ///
     /// # Panics
-    /// If it is down.
+    /// Panics if the machine is down.
     pub fn node(&mut self) -> &mut TestNode {
-        self.node.as_mut().expect("the node is up")
+        self.node.as_mut().expect("node should be running")
     }
 }
 
 impl Group {
-    /// A group of new nodes, all voters, with settings made by `config`.
+    /// Creates and starts a machine for each member of `conf`. `config` returns the settings for a
+    /// node id.
     pub fn new(conf: &ConfState, config: impl Fn(u64) -> Config) -> Group {
         let mut group = Group::default();
         for id in conf.members() {
@@ -118,7 +123,8 @@ impl Group {
         group
     }
 
-    /// Adds a machine that believes in these members; none: it waits for a snapshot.
+    /// Adds and starts a machine with configuration `conf`. If `conf` is empty, the node waits for
+    /// a snapshot.
     pub fn add(&mut self, config: Config, conf: ConfState) {
         let mut disk = MemStorage::new([]);
         disk.set_conf_state(conf.clone());
@@ -141,40 +147,41 @@ impl Group {
         self.start(id);
     }
 
-    /// The machine.
+    /// Returns the machine with the given id.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if the machine does not exist.
     pub fn machine(&mut self, id: u64) -> &mut Machine {
-        self.machines.get_mut(&id).expect("there is such a machine")
+        self.machines.get_mut(&id).expect("machine should exist")
     }
 
-    /// Its node.
+    /// Returns the Raft node with the given id.
     ///
     /// # Panics
-    /// If there is none, or it is down.
+    /// Panics if the machine does not exist or is down.
     pub fn node(&mut self, id: u64) -> &mut TestNode {
         self.machine(id).node()
     }
 
-    /// Starts the node from what is durable.
+    /// Starts node `id` from its durable state.
     ///
     /// # Panics
-    /// If the disk has not what a node needs.
+    /// Panics if the durable state is invalid.
     pub fn start(&mut self, id: u64) {
         let machine = self.machine(id);
         let mut storage = machine.disk.clone();
         storage.set_conf_state(machine.conf.clone());
         let config = Config { applied: machine.applied, ..machine.config.clone() };
-        // Each node times out one tick after the one before it.
+        // Stagger the election timeouts: each node times out one tick later than the node with the
+        // previous id.
         let rng = FixedRng(id as u32 - 1);
-        let node = Node::new(config, storage, rng).expect("the disk is good");
+        let node = Node::new(config, storage, rng).expect("durable state should be valid");
         let event = Event::Role(id, node.term(), node.role());
         machine.node = Some(node);
         self.events.push(event);
     }
 
-    /// Stops the node; what was not durable is lost, and what it was about to say.
+    /// Crashes node `id`, discarding its unsynced writes and unsent messages.
     pub fn crash(&mut self, id: u64) {
         let machine = self.machine(id);
         machine.node = None;
@@ -183,8 +190,9 @@ impl Group {
         machine.reads.clear();
     }
 
-    /// Takes one Ready of the node, if it has any, and writes its first part; what needs no sync is sent. Returns it
-    /// for drawing.
+    /// Takes one Ready from node `id`, if it has one. Writes the Ready to the node's storage
+    /// without an fsync, and sends the messages that do not wait for one. Returns the Ready for
+    /// rendering.
     pub fn take_ready(&mut self, id: u64) -> Option<Ready> {
         let machine = self.machines.get_mut(&id)?;
         let node = machine.node.as_mut()?;
@@ -210,7 +218,8 @@ impl Group {
         Some(ready)
     }
 
-    /// Makes the oldest write of the machine durable, and sends what waited for it. Returns whether there was one.
+    /// Makes the machine's oldest pending write durable and sends the messages that were waiting
+    /// for it. Returns whether there was a pending write.
     pub fn persist_one(&mut self, id: u64) -> bool {
         let Some(machine) = self.machines.get_mut(&id) else { return false };
         let (Some(node), Some(pending)) = (&mut machine.node, machine.writes.pop_front()) else {
@@ -233,7 +242,8 @@ impl Group {
         true
     }
 
-    /// The writes of the machine reach the disk in part, entries without hard states, and the power fails.
+    /// Crashes node `id` with torn writes: pending entries reach the disk, but their hard states do
+    /// not.
     pub fn tear(&mut self, id: u64) {
         let machine = self.machine(id);
         for pending in std::mem::take(&mut machine.writes) {
@@ -242,15 +252,15 @@ impl Group {
         self.crash(id);
     }
 
-    /// Applies what the node has handed out, and answers reads that waited for it.
+    /// Applies the delivered entries, then serves the reads whose read index has been applied.
     pub fn apply(&mut self, id: u64) {
         let Some(machine) = self.machines.get_mut(&id) else { return };
         let Some(node) = &mut machine.node else { return };
         for entry in std::mem::take(&mut machine.to_apply) {
             if entry.index <= machine.applied {
-                continue; // a snapshot has brought it
+                continue; // A snapshot already covered this entry.
             }
-            assert_eq!(entry.index, machine.applied + 1, "entries are applied in order");
+            assert_eq!(entry.index, machine.applied + 1, "entries must be applied in order");
             machine.applied = entry.index;
             machine.applied_term = entry.term;
             match entry.kind {
@@ -259,7 +269,7 @@ impl Group {
                     machine.state.push(String::from_utf8_lossy(&entry.data).into_owned());
                 }
                 EntryKind::ConfChange => {
-                    let change = ConfChange::decode(&entry.data).expect("a node has encoded it");
+                    let change = ConfChange::decode(&entry.data).expect("conf change entry should decode");
                     machine.conf = node.apply_conf_change(&change);
                 }
             }
@@ -274,8 +284,8 @@ impl Group {
         self.events.extend(answered.into_iter().map(|read| Event::Read(id, read)));
     }
 
-    /// Does everything that the node wants, unless its disk or its application stands still. Returns whether there was
-    /// anything.
+    /// Processes all Readies of node `id`. Skips the fsync if the machine's disk is stalled, and
+    /// skips applying if that is paused. Returns whether there was any Ready.
     pub fn process(&mut self, id: u64) -> bool {
         let mut has_done = false;
         while self.take_ready(id).is_some() {
@@ -290,8 +300,9 @@ impl Group {
         has_done
     }
 
-    /// Delivers the messages that are under way now, to `to` (empty: to all). What follows from them is not done yet.
-    /// Returns how many there were.
+    /// Delivers the in-flight messages addressed to the nodes in `to`, or to all nodes if `to` is
+    /// empty. Does not process the resulting Readies. Returns the number of messages, including
+    /// dropped ones.
     pub fn deliver(&mut self, to: &[u64]) -> usize {
         let (now, later): (VecDeque<Message>, VecDeque<Message>) =
             std::mem::take(&mut self.network)
@@ -317,10 +328,11 @@ impl Group {
         count
     }
 
-    /// Processes and delivers until nothing more happens among `ids` (empty: all).
+    /// Processes Readies and delivers messages until the nodes in `ids` are idle. An empty `ids`
+    /// selects all nodes.
     ///
     /// # Panics
-    /// If it does not come to an end.
+    /// Panics if the nodes are still busy after 1,000 rounds.
     pub fn stabilize(&mut self, ids: &[u64]) {
         let all: Vec<u64> = self.machines.keys().copied().collect();
         let ids = if ids.is_empty() { &all[..] } else { ids };
@@ -334,10 +346,11 @@ impl Group {
                 return;
             }
         }
-        panic!("the group does not come to rest");
+        panic!("group did not stabilize");
     }
 
-    /// Cuts the network between the groups of ids, and nowhere else; who is in none is alone.
+    /// Partitions the network into `groups`, replacing any earlier cuts. A node that is in no group
+    /// is isolated.
     pub fn partition(&mut self, groups: &[Vec<u64>]) {
         self.cuts.clear();
         let side = |id: u64| groups.iter().position(|group| group.contains(&id));
@@ -351,22 +364,22 @@ impl Group {
         }
     }
 
-    /// Makes a snapshot of what is applied at the machine and forgets the log up to there.
+    /// Takes a snapshot at the machine's applied index and compacts the log up to that index.
     ///
     /// # Panics
-    /// If nothing was applied since the last one.
+    /// Panics if nothing has been applied since the last snapshot.
     pub fn snapshot(&mut self, id: u64) {
         let machine = self.machine(id);
         let (index, conf) = (machine.applied, machine.conf.clone());
         let mut data = machine.state.join(" ");
         data.push(' ');
-        for storage in [&mut machine.disk, machine.node.as_mut().expect("it is up").storage_mut()] {
-            storage.create_snapshot(index, conf.clone(), data.clone().into()).expect("it is new");
-            storage.compact(index).expect("it is applied, so it is there");
+        for storage in [&mut machine.disk, machine.node.as_mut().expect("node should be running").storage_mut()] {
+            storage.create_snapshot(index, conf.clone(), data.clone().into()).expect("applied index should be past the last snapshot");
+            storage.compact(index).expect("applied entry should be in the log");
         }
     }
 
-    /// The one node that leads in the highest term, if there is one.
+    /// Returns the id of the leader with the highest term, if there is one.
     pub fn leader(&self) -> Option<u64> {
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         nodes
@@ -383,7 +396,7 @@ fn write(
     snapshot: Option<&Snapshot>,
 ) {
     if let Some(snapshot) = snapshot {
-        storage.apply_snapshot(snapshot.clone()).expect("a node takes only newer snapshots");
+        storage.apply_snapshot(snapshot.clone()).expect("snapshot in a Ready should be newer than the stored one");
     }
     if let Some(hard_state) = hard_state {
         storage.set_hard_state(hard_state);

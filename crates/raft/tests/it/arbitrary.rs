@@ -1,7 +1,7 @@
-//! A node is fed sequences of inputs that nobody would send: it must neither panic nor break an invariant, and what it
-//! sends must be what a correct peer may send.
+//! Feeds a node random input sequences, including ones that no correct peer would send. The node
+//! must not panic or violate an invariant, and every message that it sends must be well formed.
 //!
-//! `RAFT_ARBITRARY_STEPS` says how many steps are made in all; the usual number takes seconds.
+//! `RAFT_ARBITRARY_STEPS` sets the total number of steps. The default runs for a few seconds.
 
 use proptest::prelude::*;
 use raft::{
@@ -10,10 +10,11 @@ use raft::{
     SnapshotStatus, Storage, Transition, testing::course::SeededRng,
 };
 
-/// Steps of one sequence, on average.
+/// The average number of steps per sequence.
 const SEQUENCE: usize = 200;
 
-/// What a step is made of: its kind, and numbers whose meaning depends on it.
+/// The random bytes for one step. `kind` selects the operation and determines how `numbers` is
+/// interpreted.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     kind: u8,
@@ -27,7 +28,7 @@ fn step() -> impl Strategy<Value = Step> {
         .prop_map(|(kind, from, term, numbers)| Step { kind, from, term, numbers })
 }
 
-/// A number near `near`, or a small one, or one at the end of what there is.
+/// Maps `choice` to a number that is close to `near`, small, or close to an upper limit.
 fn number(choice: u8, near: u64) -> u64 {
     match choice {
         0..160 => near.saturating_add((choice % 8).into()).saturating_sub(3),
@@ -38,7 +39,8 @@ fn number(choice: u8, near: u64) -> u64 {
     }
 }
 
-/// Mostly the node's own term. The end of what there is ends a sequence, so it is rare.
+/// Maps `choice` to a message term, usually the node's own. Terms near the upper limit are rare,
+/// because they make the rest of the sequence useless.
 fn term(choice: u8, own: u64) -> u64 {
     match choice {
         0..180 => own.max(1),
@@ -49,7 +51,7 @@ fn term(choice: u8, own: u64) -> u64 {
     }
 }
 
-/// A node with its owner.
+/// A node and a minimal driver for it.
 struct Owner {
     node: Node<MemStorage, SeededRng>,
     config: Config,
@@ -91,7 +93,7 @@ impl Owner {
         owner
     }
 
-    /// Everybody votes for the node: half of the sequences are about a leader.
+    /// Makes the node leader by granting it all votes. Half of the sequences start this way.
     fn elect(&mut self) {
         self.node.campaign();
         for body in [
@@ -164,7 +166,7 @@ impl Owner {
     fn append(&self, [a, b, c, d]: [u8; 4], message_term: u64) -> MessageBody {
         let last = self.node.status().last_index;
         let index = number(a, last);
-        // Mostly what the log has there: otherwise hardly anything would be taken.
+        // Usually use the term from the log. Otherwise almost every append would be rejected.
         let log_term = match b % 4 {
             0 => number(b, message_term),
             _ => self.node.log_term(index).unwrap_or(0),
@@ -227,7 +229,7 @@ impl Owner {
         let [a, b, ..] = step.numbers;
         match step.kind {
             0..130 => {
-                // Refusals are fine.
+                // The node may reject the message.
                 let _ = self.node.step(self.message(step));
             }
             130..160 => self.node.tick(),
@@ -271,9 +273,10 @@ impl Owner {
             || !ready.reads.is_empty()
             || !ready.reads_refused.is_empty()
             || ready.role.is_some();
-        assert!(has_ready || !says_something, "{ready:?}");
-        // A snapshot that is not made yet leaves a Ready empty, once.
-        assert!(says_something || !self.node.has_ready(), "an empty Ready is followed by another");
+        assert!(has_ready || !says_something, "has_ready was false but the Ready is not empty: {ready:?}");
+        // A Ready can be empty while a snapshot is being generated, but `has_ready` must then turn
+        // false.
+        assert!(says_something || !self.node.has_ready(), "has_ready is still true after an empty Ready");
         for message in ready.messages.iter().chain(&ready.messages_after_persist) {
             message.check().unwrap();
             assert_eq!(message.from, 1);
@@ -297,7 +300,7 @@ impl Owner {
         let (number, snapshot) = self.to_persist.remove(0);
         self.node.persisted(number);
         if let Some(meta) = snapshot {
-            assert!(self.applied < meta.index, "a snapshot is newer than what is applied");
+            assert!(self.applied < meta.index, "snapshot must be newer than the applied index");
             self.applied = meta.index;
             self.conf = meta.conf;
             self.to_apply.clear();
@@ -307,9 +310,9 @@ impl Owner {
     fn apply(&mut self) {
         for entry in std::mem::take(&mut self.to_apply) {
             if entry.index <= self.applied {
-                continue; // a snapshot has brought it
+                continue; // A snapshot already covered this entry.
             }
-            assert_eq!(entry.index, self.applied + 1, "entries are applied in order");
+            assert_eq!(entry.index, self.applied + 1, "entries must be applied in order");
             self.applied = entry.index;
             if entry.kind == EntryKind::ConfChange
                 && let Ok(change) = ConfChange::decode(&entry.data)
@@ -320,7 +323,7 @@ impl Owner {
         }
     }
 
-    /// While a snapshot is being written there is nothing to compact.
+    /// Compacts the log up to the applied index, unless a snapshot is being persisted.
     fn compact(&mut self) {
         if self.to_persist.iter().any(|(_, snapshot)| snapshot.is_some()) {
             return;
@@ -333,7 +336,8 @@ impl Owner {
         }
     }
 
-    /// A restart after everything was written; a group without voters has nobody left to start.
+    /// Persists all pending writes and restarts the node. Skips the restart if the configuration
+    /// has lost all voters, because a node cannot start from it.
     fn restart(&mut self) {
         while !self.to_persist.is_empty() {
             self.persist();
@@ -352,7 +356,7 @@ impl Owner {
 #[test]
 fn no_sequence_of_inputs_breaks_a_node() {
     let steps: usize = std::env::var("RAFT_ARBITRARY_STEPS")
-        .map_or(400_000, |steps| steps.parse().expect("a number of steps"));
+        .map_or(400_000, |steps| steps.parse().expect("RAFT_ARBITRARY_STEPS should be a number"));
     let cases = steps.div_ceil(SEQUENCE);
     let config = ProptestConfig {
         cases: u32::try_from(cases).unwrap(),
@@ -370,5 +374,5 @@ fn no_sequence_of_inputs_breaks_a_node() {
             Ok(())
         })
         .unwrap();
-    println!("{} steps made", made.get());
+    println!("ran {} steps", made.get());
 }

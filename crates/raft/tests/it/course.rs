@@ -1,77 +1,77 @@
-//! Words that the course's tests share.
+//! Helpers shared by the tests ported from the TinyKV course.
 
 use raft::{
     Entry, EntryKind, MemStorage, Message, MessageBody, RoleKind, testing::course::CourseNode,
 };
 
-/// Nobody.
+/// The placeholder id for no leader or no vote.
 pub(crate) const NONE: u64 = 0;
 
-/// An entry without data.
+/// Returns an entry with an empty payload.
 pub(crate) fn entry(term: u64, index: u64) -> Entry {
     data(term, index, b"")
 }
 
-/// An entry with data.
+/// Returns an entry with the given payload.
 pub(crate) fn data(term: u64, index: u64, data: &'static [u8]) -> Entry {
     Entry { term, index, kind: EntryKind::Normal, data: data.into() }
 }
 
-/// Entries from index 1 on, of these terms.
+/// Returns empty entries with the given terms, starting at index 1.
 pub(crate) fn entries(terms: &[u64]) -> Vec<Entry> {
     terms.iter().zip(1..).map(|(&term, index)| entry(term, index)).collect()
 }
 
-/// A storage with these entries.
+/// Returns a storage that contains `entries`.
 pub(crate) fn storage(entries: &[Entry]) -> MemStorage {
     let mut storage = MemStorage::new([]);
     storage.append(entries);
     storage
 }
 
-/// Node 1 of `peers`, timeouts of 10 and 1 ticks, nothing in its storage.
+/// Returns node 1 of `peers` with empty storage, an election timeout of 10 ticks and a heartbeat
+/// interval of 1 tick.
 pub(crate) fn node(peers: &[u64]) -> CourseNode {
     CourseNode::new(1, peers, 10, 1, MemStorage::new([]))
 }
 
-/// The ids of a group.
+/// Returns the node ids `1..=size`.
 pub(crate) fn ids(size: u64) -> Vec<u64> {
     (1..=size).collect()
 }
 
-/// An append.
 pub(crate) fn append(index: u64, log_term: u64, entries: Vec<Entry>, commit: u64) -> MessageBody {
     MessageBody::Append { index, log_term, entries, commit }
 }
 
-/// A request for a vote.
+/// Returns a vote request from a candidate whose log ends at `last_index` and `last_term`.
 pub(crate) fn vote(last_index: u64, last_term: u64) -> MessageBody {
     MessageBody::Vote { last_index, last_term, commit: 0, commit_term: 0, transfer: false }
 }
 
-/// A follower has everything up to `index`.
+/// Returns a successful append response for `index`.
 pub(crate) fn has(index: u64) -> MessageBody {
     MessageBody::AppendResponse { index, commit: 0, reject: None }
 }
 
-/// Whether an answer is a refusal.
+/// Returns whether an append response or vote response is a rejection.
 pub(crate) fn is_rejected(message: &Message) -> bool {
     match message.body {
         MessageBody::AppendResponse { reject, .. } => reject.is_some(),
         MessageBody::VoteResponse { granted } => !granted,
-        _ => panic!("no answer: {message:?}"),
+        _ => panic!("expected an append or vote response, got {message:?}"),
     }
 }
 
-/// The receiver of an append takes it: its answer, given to the leader.
+/// Steps `leader` with a successful response to the append in `message`.
 pub(crate) fn accept(leader: &mut CourseNode, message: &Message) {
     let MessageBody::Append { index, entries, .. } = &message.body else {
-        panic!("no append: {message:?}");
+        panic!("expected an append, got {message:?}");
     };
     leader.step(message.to, message.term, has(index + entries.len() as u64)).unwrap();
 }
 
-/// All followers take the no-op of a new leader, and it is applied.
+/// Commits and applies a new leader's no-op entry by acknowledging it from all followers.
 pub(crate) fn commit_no_op(leader: &mut CourseNode) {
     assert_eq!(leader.role(), RoleKind::Leader);
     for message in leader.read_messages() {

@@ -1,24 +1,31 @@
-//! Runs the scripts of `tests/golden`: each begins with the property that it shows, then commands, then what happened.
+//! Runs the golden scripts in `tests/golden`. Each script starts with a comment that states the
+//! property under test, followed by commands and their expected output.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p raft --test it golden::` writes them anew; keep only a difference that you can
-//! explain. Node 1 times out after `election` ticks (4 unless the group says otherwise), node 2 one tick later, and so
-//! on. A heartbeat is sent every 2 ticks. Pre-vote and the check of the quorum are off unless the group says otherwise.
-//! Nothing happens by itself: `stabilize` does all that the nodes want and delivers until there is no more.
+//! Regenerate the output with `UPDATE_GOLDENFILES=1 cargo test -p raft --test it golden::`, and
+//! review every difference.
 //!
-//! | command | what it does |
+//! Node 1 times out after `election` ticks (4 by default), node 2 one tick later, and so on. The
+//! heartbeat interval is 2 ticks. Pre-vote and CheckQuorum are off by default. Nodes only act when
+//! a command drives them. `stabilize` processes Readies and delivers messages until the group is
+//! idle.
+//!
+//! | Command | Effect |
 //! |---|---|
-//! | `group nodes=3 leader=1 learners=4-5 prevote quorum lease=3 drift=0 election=4 …` | a new group |
-//! | `add ID` | a machine that waits for a snapshot |
-//! | `tick ID… n=1`, `campaign ID`, `propose ID DATA…`, `read ID CONTEXT`, `transfer ID TARGET`, `hand-over ID EXCEPT…` | the verbs |
-//! | `change ID add-4 learner-5 remove-1 joint\|explicit`, `leave ID` | changes of the members |
-//! | `ready ID`, `persist ID`, `apply ID` | one step of a driver |
-//! | `process ID…`, `deliver ID…`, `stabilize ID…` | all of them; messages; both until there is rest |
-//! | `stall ID`, `unstall ID`, `slow ID`, `unslow ID` | syncs, and the application, stand still |
-//! | `crash ID`, `tear ID`, `start ID` | a power cut; one that leaves entries without hard states; a start |
-//! | `compact ID` | a snapshot in place of the log |
-//! | `cut A B`, `partition 1-2 3`, `heal`, `lose KIND…`, `drop`, `double` | the network; messages under way |
-//! | `unreachable ID PEER`, `snapshot-sent ID PEER ok\|failed` | reports |
-//! | `status ID…`, `log ID…`, `progress ID`, `state ID…`, `conf ID…` | what is there |
+//! | `group nodes=3 leader=1 learners=4-5 prevote quorum lease=3 drift=0 election=4 …` | Creates a group. |
+//! | `add ID` | Adds an empty node that waits for a snapshot. |
+//! | `tick ID… n=1`, `campaign ID`, `propose ID DATA…`, `read ID CONTEXT` | Calls the corresponding `Node` method. |
+//! | `transfer ID TARGET`, `hand-over ID EXCEPT…` | Transfers leadership to one node, or to any node not listed. |
+//! | `change ID add-4 learner-5 remove-1 joint\|explicit`, `leave ID` | Proposes a conf change. |
+//! | `ready ID`, `persist ID`, `apply ID` | Runs one step of the driver loop. |
+//! | `process ID…`, `deliver ID…`, `stabilize ID…` | Processes all Readies, delivers messages, or does both until idle. |
+//! | `stall ID`, `unstall ID` | Stalls or resumes fsyncs. |
+//! | `slow ID`, `unslow ID` | Pauses or resumes applying entries. |
+//! | `crash ID`, `tear ID`, `start ID` | Crashes a node, crashes it with entries but no hard state written, or starts it. |
+//! | `compact ID` | Takes a snapshot and compacts the log. |
+//! | `cut A B`, `partition 1-2 3`, `lose KIND…`, `heal` | Injects or clears network faults. |
+//! | `drop`, `double` | Drops or duplicates all in-flight messages. |
+//! | `unreachable ID PEER`, `snapshot-sent ID PEER ok\|failed` | Reports a transport result to a node. |
+//! | `status ID…`, `log ID…`, `progress ID`, `state ID…`, `conf ID…` | Prints node state. |
 
 use std::{error::Error as StdError, fmt::Write as _, path::Path};
 
@@ -39,11 +46,11 @@ fn scripts() {
         scripts.extend(std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
     }
     scripts.sort();
-    assert!(60 <= scripts.len(), "only {} scripts were found", scripts.len());
+    assert!(60 <= scripts.len(), "expected at least 60 scripts, found {}", scripts.len());
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
-        assert!(text.starts_with("# "), "{} does not begin with its property", script.display());
-        // The name of the script stands in front of the difference.
+        assert!(text.starts_with("# "), "{} must start with a comment that states the property under test", script.display());
+        // Print the script name, so that it precedes any diff in the test output.
         println!("{}", script.display());
         goldenscript::run(&mut Script::default(), &script).unwrap();
     }
@@ -57,7 +64,7 @@ struct Script {
     make: Option<Box<dyn Fn(u64) -> Config>>,
 }
 
-/// The arguments of a command.
+/// Accessors for the arguments of a script command.
 struct Arguments<'a>(&'a Command);
 
 impl<'a> Arguments<'a> {
@@ -87,10 +94,11 @@ impl<'a> Arguments<'a> {
         self.words().into_iter().map(|word| Ok(word.parse()?)).collect()
     }
 
-    /// The first word, a node, and the others.
+    /// Returns the first positional argument as a node id, along with the remaining positional
+    /// arguments.
     fn id_and_words(&self) -> Fallible<(u64, Vec<&'a str>)> {
         let words = self.words();
-        let (first, rest) = words.split_first().ok_or("which node?")?;
+        let (first, rest) = words.split_first().ok_or("missing node id")?;
         Ok((first.parse()?, rest.to_vec()))
     }
 }
@@ -101,7 +109,7 @@ impl Script {
         let words = arguments.words();
         for word in &words {
             if !["prevote", "quorum", "lazy"].contains(word) {
-                return Err(format!("a group with {word}?").into());
+                return Err(format!("unknown group option {word}").into());
             }
         }
         let (pre_vote, check_quorum) = (words.contains(&"prevote"), words.contains(&"quorum"));
@@ -168,7 +176,7 @@ impl Script {
                     change.transition = match *word {
                         "joint" => Transition::JointImplicit,
                         "explicit" => Transition::JointExplicit,
-                        other => return Err(format!("a change {other}?").into()),
+                        other => return Err(format!("unknown conf change argument {other}").into()),
                     };
                     continue;
                 }
@@ -184,7 +192,7 @@ impl Script {
         match command.name.as_str() {
             "group" => self.new_group(&arguments)?,
             "add" => {
-                let make = self.make.as_ref().ok_or("no group yet")?;
+                let make = self.make.as_ref().ok_or("no group exists; run `group` first")?;
                 for id in arguments.words() {
                     self.group.add(make(id.parse()?), ConfState::default());
                 }
@@ -322,7 +330,7 @@ impl Script {
                 let status = match words[1] {
                     "ok" => SnapshotStatus::Finished,
                     "failed" => SnapshotStatus::Failed,
-                    other => return Err(format!("a snapshot {other}?").into()),
+                    other => return Err(format!("unknown snapshot status {other}").into()),
                 };
                 group.node(id).report_snapshot(words[0].parse()?, status);
             }
@@ -335,7 +343,8 @@ impl Script {
                 for id in self.all_or(&arguments)? {
                     let status = self.group.node(id).status();
                     let (first, last) = (status.first_index, status.last_index);
-                    // Only what the storage has: all that was handed out.
+                    // Show only the entries in storage, which excludes those not yet returned in a
+                    // Ready.
                     let storage = self.group.node(id).storage();
                     let last = last.min(storage.last_index());
                     let entries = match first <= last {
@@ -363,7 +372,7 @@ impl Script {
                     writeln!(out, "n{id} {}", draw::draw_conf(&conf))?;
                 }
             }
-            other => return Err(format!("no command {other}").into()),
+            other => return Err(format!("unknown command {other}").into()),
         }
         let events = std::mem::take(&mut self.group.events);
         for event in &events {
@@ -372,7 +381,7 @@ impl Script {
         Ok(())
     }
 
-    /// The nodes that are named, or all that are up.
+    /// Returns the node ids given as arguments, or all running nodes if there are none.
     fn all_or(&self, arguments: &Arguments<'_>) -> Fallible<Vec<u64>> {
         let ids = arguments.ids()?;
         if !ids.is_empty() {

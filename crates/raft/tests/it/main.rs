@@ -1,6 +1,6 @@
-//! All tests of the Raft core from outside, in one program: the course's, the golden scripts, and whatever else a node
-//! may be given.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Integration tests for the Raft core, built as one binary: the tests ported from the TinyKV
+//! course, the golden scripts, and randomized input tests.
+#![expect(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod arbitrary;
 mod course;

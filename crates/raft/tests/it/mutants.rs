@@ -1,8 +1,9 @@
-//! The table of mutants is what the code has: each switch is in it, and each of its rows is a switch.
+//! Checks that `raft::MUTANTS` lists exactly the `mutant!` switches in the source.
 
 use std::collections::BTreeSet;
 
-/// Switches in the core that only whole stores, with disks of their own, show: they are in the table of `raftstore`.
+/// Mutants in the Raft core that can only be detected by simulating whole stores with their disks.
+/// They are listed in `raftstore::MUTANTS` instead.
 const OF_STORES: [&str; 1] = ["leader_ignores_its_disk"];
 
 #[test]
@@ -22,6 +23,6 @@ fn the_table_of_mutants_is_complete() {
         }
     }
     let table: Vec<String> = raft::MUTANTS.iter().map(|(name, _)| (*name).to_owned()).collect();
-    assert_eq!(table, switches.into_iter().collect::<Vec<_>>(), "sorted, each once");
+    assert_eq!(table, switches.into_iter().collect::<Vec<_>>(), "MUTANTS must list every switch once, in sorted order");
     assert!(15 <= table.len());
 }

@@ -1,20 +1,25 @@
-//! The course's project 2A, test by test: names, inputs and expected values are the course's.
+//! The tests of TinyKV course project 2A, ported one to one with their original names, inputs and
+//! expected values.
 //!
-//! Where it looks at fields and messages between the inputs, [`CourseNode`] syncs and sends at once. It also takes what
-//! no correct peer sends, of which the course has some: a vote of the node for itself, say.
+//! The tests inspect fields and messages between inputs, so [`CourseNode`] persists and sends
+//! synchronously. It also accepts messages that no correct peer would send, such as a vote request
+//! from the node to itself, because some tests use them.
 //!
-//! Where our core differs from the course's, and what the tests do about it:
-//! - Pre-vote and the check of the quorum are off: with them a node that was cut off deposes nobody, and the course has
-//!   tests in which it does.
-//! - The course commits an entry in the Ready that persists it. Here it is committed when it is durable, since what was
-//!   applied must survive a crash; [`CourseNode`] merges the two Readies.
-//! - A leader sends with its next Ready, and one append at a time to a follower whose log it does not know. So a new
-//!   leader's first append is answered before the next one comes.
-//! - Heartbeats carry the number of their round, on which reads and leases rest: round 1 is expected. Requests for
-//!   votes carry what the candidate knows to be committed, so that a voter learns of the change that lets it lead: 0 is
-//!   expected.
-//! - A log without a hard state is refused, since its term, and a vote with it, would be lost: [`CourseNode`] stores
-//!   the term.
+//! This core differs from the course's Raft in the following ways:
+//!
+//! - It has pre-vote and CheckQuorum. The tests disable both, because some of them expect a
+//!   partitioned node to depose the leader.
+//! - The course commits an entry in the same Ready that persists it. This core waits until the
+//!   entry is durable, because applied entries must survive a crash. [`CourseNode`] merges the two
+//!   Readies.
+//! - A leader sends messages only in its next Ready, and probes a follower with one append at a
+//!   time. A new leader therefore waits for the response to its first append before it sends the
+//!   second.
+//! - Heartbeats carry a round number for reads and leases, and the tests expect round 1. Vote
+//!   requests carry the candidate's commit index so that voters learn of committed conf changes,
+//!   and the tests expect 0.
+//! - A log without a hard state is rejected, because that implies a lost term and vote.
+//!   [`CourseNode`] stores a matching term.
 
 use std::collections::BTreeSet;
 
@@ -22,12 +27,12 @@ use raft::{MemStorage, Message, MessageBody, RoleKind, testing::course::CourseNo
 
 use crate::course::*;
 
-/// Brings a node into a state.
+/// Puts a node into the state that a test case starts from.
 type Prepare = fn(&mut CourseNode);
-/// Voters and their answers.
+/// Vote responses, as `(voter, granted)` pairs.
 type Votes = &'static [(u64, bool)];
 
-/// 2AA: election.
+/// Project 2AA: leader election.
 mod project2aa {
     use super::*;
     use raft::testing::course::Network;
@@ -165,7 +170,7 @@ mod project2aa {
             }
             timeouts.insert(time);
         }
-        assert!((11..20).all(|time| timeouts.contains(&time)), "{timeouts:?}");
+        assert!((11..20).all(|time| timeouts.contains(&time)), "expected every timeout in 11..20, got {timeouts:?}");
     }
 
     #[test]
@@ -195,7 +200,7 @@ mod project2aa {
             }
             conflicts += u32::from(1 < expired);
         }
-        assert!(conflicts <= 300, "{conflicts} of 1000");
+        assert!(conflicts <= 300, "{conflicts} of 1000 rounds had simultaneous timeouts");
     }
 
     #[test]
@@ -232,7 +237,7 @@ mod project2aa {
             network.at(candidate, CourseNode::hup);
             for (&id, r) in &network.nodes {
                 let role = if id == candidate { RoleKind::Leader } else { RoleKind::Follower };
-                assert_eq!(r.role(), role, "node {id} after the campaign of {candidate}");
+                assert_eq!(r.role(), role, "role of node {id} after node {candidate} campaigned");
             }
         }
     }
@@ -301,7 +306,7 @@ mod project2aa {
         candidate_reset_term(append(0, 0, vec![], 0));
     }
 
-    /// Three followers in term 1, of which the first is elected then.
+    /// Returns a three-node network in which node 1 is the leader of term 2.
     fn elected_in_term_2() -> Network {
         let mut network = Network::new(&[true; 3]);
         for r in network.nodes.values_mut() {
@@ -311,7 +316,8 @@ mod project2aa {
         network
     }
 
-    /// The candidate's own requests raise the leader's term; so does its answer to a heartbeat when they are lost.
+    /// A disruptive candidate deposes the leader with its vote requests. If those are lost, its
+    /// response to a stale heartbeat has the same effect.
     #[test]
     fn test_disruptive_follower_2aa() {
         disruptive_follower(false);
@@ -395,7 +401,7 @@ mod project2aa {
     }
 }
 
-/// 2AB: replication.
+/// Project 2AB: log replication.
 mod project2ab {
     use super::*;
     use raft::testing::course::Network;
@@ -440,7 +446,7 @@ mod project2ab {
         let messages = r.read_messages();
         assert_eq!(messages.iter().map(|message| message.to).collect::<Vec<_>>(), [2, 3]);
         for message in messages {
-            let MessageBody::Append { commit, .. } = message.body else { panic!("{message:?}") };
+            let MessageBody::Append { commit, .. } = message.body else { panic!("expected an append, got {message:?}") };
             assert_eq!(commit, last + 1);
         }
     }
@@ -479,7 +485,7 @@ mod project2ab {
             r.become_candidate();
             r.become_leader();
             r.propose(b"some data").unwrap();
-            // The first append waits for its answer before the second is sent.
+            // The leader sends the second append only after the first is acknowledged.
             for _ in 0..2 {
                 for message in r.read_messages() {
                     accept(&mut r, &message);
@@ -567,7 +573,7 @@ mod project2ab {
             follower.set_term(7);
             let mut network = Network::of([lead, follower]);
             network.at(1, CourseNode::hup);
-            // Node 3 is a hole; its vote is given here.
+            // Node 3 is a black hole, so inject its vote.
             network.send(3, 1, 9, MessageBody::VoteResponse { granted: true });
             network.at(1, |lead| {
                 lead.propose(b"").unwrap();
@@ -809,18 +815,19 @@ mod project2ab {
         let new = |terms: &[(u64, u64)]| -> Vec<raft::Entry> {
             terms.iter().map(|&(index, term)| entry(term, index)).collect()
         };
-        // The message: term, index and term of the entry before, entries, commit; what becomes of it.
+        // Each case is (term, (previous index, previous term), entries, commit), followed by the
+        // expected last index, commit index and rejection.
         let cases = [
-            // The entry before is another one, or none.
+            // The previous entry has a different term or does not exist.
             (3, (2, 3), vec![], 3, 2, 0, true),
             (3, (3, 3), vec![], 3, 2, 0, true),
-            // Conflicts are replaced.
+            // Conflicting entries are replaced, and new entries are appended.
             (2, (1, 1), vec![], 1, 2, 1, false),
             (2, (0, 0), new(&[(1, 2)]), 1, 1, 1, false),
             (2, (2, 2), new(&[(3, 2), (4, 2)]), 3, 4, 3, false),
             (2, (2, 2), new(&[(3, 2)]), 4, 3, 3, false),
             (2, (1, 1), new(&[(2, 2)]), 4, 2, 2, false),
-            // Commits go to the last entry that the message confirms.
+            // The commit index is capped at the last entry that the append covers.
             (2, (1, 1), vec![], 3, 2, 1, false),
             (2, (1, 1), new(&[(2, 2)]), 3, 2, 2, false),
             (2, (2, 2), vec![], 3, 2, 2, false),
@@ -952,12 +959,12 @@ mod project2ab {
     }
 }
 
-/// 2AC: the interface of a node.
+/// Project 2AC: the RawNode interface.
 mod project2ac {
     use super::*;
 
-    /// The course expects the entry and its commitment in one Ready, before it is durable. Here the second follows the
-    /// first, and the adapter merges them.
+    /// The course expects one Ready to both persist and commit the entry. This core commits it in
+    /// the following Ready, so the harness merges the two.
     #[test]
     fn test_raw_node_start_2ac() {
         let mut r = node(&[1]);

@@ -1,7 +1,9 @@
-//! The raft part of the course's project 2C, test by test: names, inputs and expected values are the course's.
+//! The Raft tests of TinyKV course project 2C, ported one to one with their original names, inputs
+//! and expected values.
 //!
-//! The course sends a snapshot of term 11 in a message of term 2. No leader has entries of terms after its own, so that
-//! message is refused, which is tested too, and the same one in term 11 is taken.
+//! The course sends a snapshot of term 11 in a message of term 2. No leader has entries from a
+//! later term than its own, so this core rejects that message. The tests check the rejection and
+//! then resend the snapshot in term 11.
 
 use bytes::Bytes;
 use raft::{
@@ -12,7 +14,7 @@ use raft::{
 
 use crate::course::*;
 
-/// A snapshot at the course's magic numbers.
+/// Returns a snapshot at index 11 and term 11, the values that the course uses.
 fn snapshot(members: &[u64]) -> Snapshot {
     at(11, 11, members)
 }
@@ -50,10 +52,11 @@ fn test_provide_snap_2c() {
     r.propose(b"somedata").unwrap();
     let messages = r.read_messages();
     assert_eq!(messages.len(), 1);
-    assert!(matches!(messages[0].body, MessageBody::Snapshot(_)), "{messages:?}");
+    assert!(matches!(messages[0].body, MessageBody::Snapshot(_)), "expected a snapshot, got {messages:?}");
 }
 
-/// Gives node 2 the message of the course, which it refuses, and then one that a leader could send.
+/// Sends `snapshot` to node 2 in term 2, as the course does, and checks that it is rejected. Then
+/// sends it in term 11, which is valid.
 fn take_snapshot(r: &mut CourseNode, snapshot: Snapshot) {
     let before = r.node.status();
     let message = |term| Message {

@@ -1,11 +1,14 @@
-//! The raft part of the course's project 3A, test by test: names, inputs and expected values are the course's.
+//! The Raft tests of TinyKV course project 3A, ported one to one with their original names, inputs
+//! and expected values.
 //!
-//! Where our core differs from the course's, and what the tests do about it:
-//! - The course proposes changes of the members before the leader's first entry is applied. Two leaders may then change
-//!   the members in ways that know nothing of each other, so the early proposal is refused here; the tests apply that
-//!   entry first.
-//! - A change that removes the last voter is not accepted as a proposal. Applying it does as the course says.
-//! - Changes of the members have our own encoding, and are compared with it.
+//! This core differs from the course's Raft in the following ways:
+//!
+//! - The course proposes conf changes before the leader's no-op entry is applied. That would allow
+//!   two leaders to make conflicting conf changes, so this core rejects such proposals. The tests
+//!   apply the no-op first.
+//! - A proposal to remove the last voter is rejected. Applying such a change behaves as in the
+//!   course.
+//! - Conf changes use this crate's encoding, and the tests compare against that.
 
 use raft::{
     ConfChange, ConfChangeKind, EntryKind, MemStorage, MessageBody, ProposeError, RoleKind,
@@ -41,7 +44,7 @@ fn test_commit_after_remove_node_3a() {
     let mut r = CourseNode::new(1, &ids(2), 5, 1, MemStorage::new([]));
     r.become_candidate();
     r.become_leader();
-    // The course proposes the change here, and the first entry is committed with it.
+    // The course proposes the conf change at this point and commits it together with the no-op.
     assert_eq!(r.propose_conf_change(remove(2)), Err(ProposeError::ConfChangePending));
     r.step(2, 1, has(1)).unwrap();
     let mut entries = r.next_entries();
@@ -61,7 +64,7 @@ fn test_commit_after_remove_node_3a() {
     assert_eq!((entries[0].kind, &entries[0].data[..]), (EntryKind::Normal, &b"hello"[..]));
 }
 
-/// Three nodes, of which the first leads.
+/// Returns a three-node network in which node 1 is the leader.
 fn led_by_1() -> Network {
     let mut network = Network::new(&[true; 3]);
     network.at(1, CourseNode::hup);
@@ -69,7 +72,8 @@ fn led_by_1() -> Network {
     network
 }
 
-/// The course's MsgTransferLeader{from: target, to: at}.
+/// Asks node `at` to transfer leadership to `target`. The course sends
+/// `MsgTransferLeader{from: target, to: at}`.
 fn transfer(network: &mut Network, at: u64, target: u64) {
     network.at(at, |r| r.transfer_leader(target).unwrap());
 }
@@ -80,7 +84,7 @@ fn assert_state(network: &mut Network, role: RoleKind, leader: u64) {
 }
 
 fn propose(network: &mut Network) {
-    // The course sends this to a node that does not lead any more, which drops it.
+    // Ignore errors. Some course tests propose on a former leader, which drops the proposal.
     network.at(1, |r| {
         let _ = r.propose(b"");
     });

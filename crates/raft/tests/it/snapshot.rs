@@ -1,10 +1,11 @@
-//! What golden scripts can't show of snapshots: messages that overtake each other.
+//! Snapshot tests that need reordered messages, which golden scripts cannot express.
 
 use raft::{
     ConfChange, ConfChangeKind, ConfState, Config, ProgressKind, SnapshotStatus, testing::Group,
 };
 
-/// The answer to a heartbeat of node 1 lets it go on.
+/// Sends a heartbeat from node 1 to node 2 and leaves the response in flight. Delivering that
+/// response resumes probing.
 fn beat(group: &mut Group) {
     for _ in 0..2 {
         group.node(1).tick();
@@ -33,7 +34,7 @@ fn a_late_demand_for_one_is_over_when_entries_are_acknowledged() {
     group.process(1);
     group.deliver(&[2]);
     group.process(2);
-    // What the follower says about the snapshot is lost, but not what the owner does.
+    // Drop the follower's response to the snapshot, but let the driver report success.
     group.network.clear();
     group.node(1).report_snapshot(2, SnapshotStatus::Finished);
     group.node(1).propose("a".into()).unwrap();
@@ -42,7 +43,7 @@ fn a_late_demand_for_one_is_over_when_entries_are_acknowledged() {
     group.process(1);
     group.deliver(&[2]);
     group.process(2);
-    assert_eq!(group.network.len(), 1, "the answer to the entry");
+    assert_eq!(group.network.len(), 1, "only the append response should be in flight");
     for message in demand.into_iter().rev() {
         group.network.push_front(message);
     }
