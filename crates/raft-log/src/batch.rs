@@ -1,31 +1,32 @@
-//! What is appended: operations on the logs of many regions.
+//! Write batches: atomic sequences of operations on the logs of one or more regions.
 
 use types::Bytes;
 
-/// Longest value of [`LogBatch::put_state`]. A raft hard state has some thirty bytes; states lie in memory.
+/// The maximum size of a [`LogBatch::put_state`] value. States are kept in memory, and a Raft hard
+/// state needs only about 30 bytes.
 pub const STATE_BYTES_MAX: usize = 64 << 10;
 
-/// One place of a region's log.
+/// An entry in a region's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Its place.
+    /// The log index.
     pub index: u64,
-    /// What the data are; the owner's business.
+    /// The entry type, defined by the caller.
     pub kind: u8,
-    /// The owner's data.
+    /// The payload, opaque to the log.
     pub data: Bytes,
 }
 
-/// Operations on the logs of many regions, in order. Takes effect as a whole ([`RaftLog::append`](super::RaftLog)), or
-/// not at all.
+/// An ordered list of operations on the logs of one or more regions.
+/// [`RaftLog::append`](super::RaftLog) applies it atomically.
 #[derive(Clone, Debug, Default)]
 pub struct LogBatch {
     pub(crate) operations: Vec<Operation>,
 }
 
-/// One of them.
+/// A single operation in a [`LogBatch`].
 #[derive(Clone, Debug)]
 pub(crate) enum Operation {
     Append { region: u64, entries: Vec<LogEntry> },
@@ -48,21 +49,21 @@ impl Operation {
 }
 
 impl LogBatch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> LogBatch {
         LogBatch::default()
     }
 
-    /// Whether there is nothing in it.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
-    /// Appends `entries`, which have consecutive indexes. What the region has from the first of them on is dropped
-    /// before. No entries: nothing happens.
+    /// Appends `entries`, which must have consecutive indexes. They replace the region's existing
+    /// entries from the first index onwards. Does nothing if `entries` is empty.
     ///
-    /// Refused by [`RaftLog::append`](super::RaftLog::append) if the first is not within `base_index + 1 ..=
-    /// last_index + 1`.
+    /// [`RaftLog::append`](super::RaftLog::append) rejects the batch unless the first index is in
+    /// `base_index + 1..=last_index + 1`.
     pub fn append(&mut self, region: u64, entries: Vec<LogEntry>) -> &mut LogBatch {
         if !entries.is_empty() {
             self.operations.push(Operation::Append { region, entries });
@@ -70,29 +71,31 @@ impl LogBatch {
         self
     }
 
-    /// Replaces the small opaque value of the region: its raft hard state and the like. At most [`STATE_BYTES_MAX`].
+    /// Replaces the region's state, a small opaque value such as its Raft hard state. The value
+    /// must not exceed [`STATE_BYTES_MAX`].
     pub fn put_state(&mut self, region: u64, state: Bytes) -> &mut LogBatch {
         self.operations.push(Operation::PutState { region, state });
         self
     }
 
-    /// Forgets the entries up to and including `index`, whose index and term become the base. Nothing happens if the
-    /// base is there or beyond already.
+    /// Discards all entries up to and including `index`, and makes that entry the new base. Does
+    /// nothing if the base is already at or past `index`.
     ///
-    /// Refused by [`RaftLog::append`](super::RaftLog::append) if `index` is beyond the last entry.
+    /// [`RaftLog::append`](super::RaftLog::append) rejects the batch if `index` is past the last
+    /// entry.
     pub fn compact_to(&mut self, region: u64, index: u64) -> &mut LogBatch {
         self.operations.push(Operation::CompactTo { region, index });
         self
     }
 
-    /// Forgets all entries and sets the base: a snapshot takes the place of the log, or a group is created. The state
-    /// stays.
+    /// Discards all of the region's entries and sets its base, keeping its state. Used when a
+    /// snapshot replaces the log or a region is created.
     pub fn reset(&mut self, region: u64, index: u64, term: u64) -> &mut LogBatch {
         self.operations.push(Operation::Reset { region, index, term });
         self
     }
 
-    /// Forgets the region: log, base and state.
+    /// Removes the region, including its entries, base and state.
     pub fn remove(&mut self, region: u64) -> &mut LogBatch {
         self.operations.push(Operation::Remove { region });
         self

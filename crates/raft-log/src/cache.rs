@@ -1,8 +1,8 @@
-//! Recent entries in memory: what is not written yet, because it can be read nowhere else, and what was written lately,
-//! because it is read soon.
+//! The in-memory entry cache. It holds unwritten entries, which cannot be read from disk yet, and
+//! recently written entries, which are likely to be read soon.
 //!
-//! Each region keeps the last entries of its log, without a hole. The bound is over all regions, and the entry that was
-//! appended first goes first, whoever owns it.
+//! Each region caches a contiguous suffix of its log. The size limit is shared by all regions, and
+//! entries are evicted in append order (FIFO).
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use types::Bytes;
 
 use crate::{index::Region, log::Ticket};
 
-/// An entry in memory, beside its location.
+/// A cached entry. Its term and disk position are in the corresponding `Location`.
 #[derive(Clone, Debug)]
 pub(crate) struct Recent {
     ticket: Ticket,
@@ -19,7 +19,8 @@ pub(crate) struct Recent {
     pub(crate) data: Bytes,
 }
 
-/// Who is next to leave. An item outlives its entry if that was dropped from the log.
+/// An item in the eviction queue. It may refer to an entry that has since been truncated or
+/// compacted.
 #[derive(Debug)]
 struct Queued {
     ticket: Ticket,
@@ -27,10 +28,12 @@ struct Queued {
     index: u64,
 }
 
-/// What an entry costs beside its data: its places in the queue and in the region, allocations of `Bytes`.
+/// The estimated memory overhead per entry: its slots in the eviction queue and the region's cache,
+/// and the `Bytes` allocation.
 const OVERHEAD: usize = 128;
 
-/// The bound over all regions.
+/// The eviction queue and size accounting shared by all regions. Each `Region` stores its own
+/// cached entries.
 #[derive(Debug)]
 pub(crate) struct Cache {
     queue: VecDeque<Queued>,
@@ -43,12 +46,13 @@ impl Cache {
         Cache { queue: VecDeque::new(), data_bytes: 0, max }
     }
 
-    /// Bytes in memory, about. What has left the log is in it until its turn to leave the queue.
+    /// Returns the approximate memory usage. A discarded entry still counts for `OVERHEAD` until it
+    /// leaves the eviction queue.
     pub(crate) fn bytes(&self) -> usize {
         self.data_bytes + self.queue.len() * OVERHEAD
     }
 
-    /// Takes the entry at `index`, which is the last of its region.
+    /// Caches the entry at `index`, which must be the last entry of its region.
     pub(crate) fn push(
         &mut self,
         recent: &mut VecDeque<Recent>,
@@ -61,19 +65,20 @@ impl Cache {
         recent.push_back(Recent { ticket, kind, data });
     }
 
-    /// Lets the entries of one region go, if all of them are written.
+    /// Evicts all of a region's cached entries, provided that all of them are durable.
     pub(crate) fn rest(&mut self, recent: &mut VecDeque<Recent>, durable: Ticket) {
         if recent.iter().all(|entry| entry.ticket <= durable) {
             self.forget(std::mem::take(recent).into_iter());
         }
     }
 
-    /// Forgets entries that are dropped from the log.
+    /// Subtracts entries that were removed from a region's cache from the total size.
     pub(crate) fn forget(&mut self, dropped: impl Iterator<Item = Recent>) {
         self.data_bytes -= dropped.map(|recent| recent.data.len()).sum::<usize>();
     }
 
-    /// Lets go what is too much and written: `durable` is the last ticket that is.
+    /// Evicts the oldest entries until the cache is within its limit. Entries with a ticket after
+    /// `durable` are never evicted.
     pub(crate) fn trim(&mut self, regions: &mut FxHashMap<u64, Box<Region>>, durable: Ticket) {
         while self.max < self.bytes()
             && let Some(Queued { ticket, region, index }) = self.queue.front()

@@ -1,52 +1,55 @@
-//! What a raft log answers instead of what was asked for.
+//! Raft log error types.
 
-/// The result of a call.
+/// The result of a Raft log operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a raft log did not do what it was asked to.
+/// An error returned by a Raft log operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The index is at or below the base (for `term`: below it). Who needs what was there needs a snapshot.
-    #[error("region {region}: index {index} is compacted, the log begins after {base_index}")]
+    /// The requested entry has been compacted, so the caller needs a snapshot instead. The term of
+    /// the base entry itself remains available.
+    #[error("region {region}: index {index} is compacted (base index is {base_index})")]
     Compacted {
-        /// Whose log.
+        /// The region id.
         region: u64,
-        /// What was asked for.
+        /// The requested index.
         index: u64,
-        /// The last index that is forgotten.
+        /// The index of the last compacted entry.
         base_index: u64,
     },
-    /// The index is beyond the end of the log.
-    #[error("region {region}: index {index} is beyond the last one, {last_index}")]
+    /// The requested index is past the end of the log.
+    #[error("region {region}: index {index} is past the last index {last_index}")]
     Unavailable {
-        /// Whose log.
+        /// The region id.
         region: u64,
-        /// What was asked for.
+        /// The requested index.
         index: u64,
-        /// The last index that is there.
+        /// The index of the region's last entry.
         last_index: u64,
     },
-    /// Entries that do not continue what stands. Nothing of the batch was taken.
-    #[error("region {region}: entry {index} can't be appended, the next one is {next_index}")]
+    /// The appended entries are not contiguous with the log or with each other. The whole batch was
+    /// rejected.
+    #[error("region {region}: cannot append entry {index}, expected index {next_index}")]
     Gap {
-        /// Whose log.
+        /// The region id.
         region: u64,
-        /// The first entry that does not fit.
+        /// The index of the first non-contiguous entry.
         index: u64,
-        /// The index that would.
+        /// The index that was expected instead.
         next_index: u64,
     },
-    /// Something is larger than the log can hold. Nothing of the batch was taken.
-    #[error("{what} of {bytes} bytes is too large, the limit is {limit}")]
+    /// An entry, state or batch exceeds its size limit. The whole batch was rejected.
+    #[error("{what} of {bytes} bytes exceeds the limit of {limit} bytes")]
     TooLarge {
-        /// What it is.
+        /// The kind of item that is too large.
         what: &'static str,
-        /// Its size.
+        /// The item's size in bytes.
         bytes: u64,
-        /// The limit.
+        /// The size limit in bytes.
         limit: u64,
     },
-    /// The log could not be opened, or has stopped: I/O, damage, or an earlier failure.
+    /// The log could not be opened or is poisoned, because of an I/O error, corruption or an
+    /// earlier failure.
     #[error(transparent)]
     Failed(#[from] engine::Error),
 }

@@ -1,36 +1,43 @@
-//! The bytes of a segment: frames, and the digests in them. docs/formats.md describes them.
+//! The on-disk format of segment files. See docs/formats.md for the byte layout.
 //!
-//! A segment is a file of groups, one behind the other. A group is a frame, the *blob* (the data of its entries, nothing
-//! else), the *digest* (its operations in order, with the sizes and checksums of the data instead of the data), and
-//! zeros up to a multiple of eight. The footer of a full segment repeats the digests of its groups and ends, with a
-//! frame of its own, where the file ends.
+//! A segment is a sequence of write groups. Each group consists of:
 //!
-//! A frame names the segment and its place in it, and both are in every checksum: what an earlier use of the file has
-//! left never passes for a frame or a body of this one.
+//! - A *frame*, which is a fixed-size header.
+//! - The *blob*, which contains the kind and payload of each entry.
+//! - The *digest*, which lists the group's operations in order. It has the size and checksum of
+//!   each entry instead of the payload.
+//! - Zero padding up to a multiple of eight bytes.
+//!
+//! A full segment is sealed with a footer, which repeats the digests of all its groups. The footer
+//! has its own frame, at the very end of the file.
+//!
+//! A frame contains the segment name and its own offset, and both of its checksums cover these
+//! fields. Stale data in a recycled file therefore cannot be mistaken for a valid frame or body.
 
 use types::codec::{DecodeError, Reader};
 
-/// Bytes of a frame.
+/// The encoded size of a frame.
 pub(crate) const FRAME_BYTES: usize = 48;
 
-/// Groups begin at multiples of this.
+/// Write groups start at multiples of this many bytes.
 pub(crate) const ALIGNMENT: u64 = 8;
 
-/// The newest version of frames and digests that is known, and the one that is written.
+/// The format version of frames and digests. This is the version written and the newest one that
+/// can be read.
 pub(crate) const VERSION: u8 = 1;
 
-/// Bytes of a footer for each group, beside its digest.
+/// The footer overhead per write group, in addition to the group's digest.
 pub(crate) const FOOTER_GROUP_BYTES: usize = 8;
 
-/// Bytes of a frame that are in the checksum of the body.
+/// The length of the frame prefix that seeds the body checksum.
 const SEED_BYTES: usize = 40;
 
-/// What a frame stands for.
+/// The type of record that a frame describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// A group follows.
+    /// The frame is the header of a write group.
     Group,
-    /// A footer precedes.
+    /// The frame is the trailer of a footer.
     Footer,
 }
 
@@ -43,29 +50,30 @@ impl FrameKind {
     }
 }
 
-/// Says what lies at a place of a segment.
+/// The header of a write group, or the trailer of a footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) kind: FrameKind,
     pub(crate) version: u8,
-    /// The name of the segment: the number of its first group.
+    /// The segment name, which is the number of the segment's first write group.
     pub(crate) segment: u64,
-    /// The number of the group; of a footer, of the last group.
+    /// The write group's number. In a footer, the number of the segment's last group.
     pub(crate) number: u64,
-    /// The oldest segment that counts.
+    /// The name of the oldest live segment. Earlier segments are obsolete.
     pub(crate) oldest: u64,
-    /// Where the frame begins; of a footer, where the groups end.
+    /// The file offset of this frame. In a footer, the offset at which the write groups end.
     pub(crate) offset: u32,
-    /// Bytes of the blob; 0 in a footer.
+    /// The blob length in bytes. Always 0 in a footer.
     pub(crate) blob_len: u32,
-    /// Bytes of the digest, or of the digests of the footer.
+    /// The digest length in bytes. In a footer, the length of the footer body.
     pub(crate) digest_len: u32,
-    /// The checksum of the body, set by [`encode`](Frame::encode).
+    /// The checksum of the body. [`encode`](Frame::encode) ignores this field and computes the
+    /// checksum itself.
     pub(crate) body_crc: u32,
 }
 
 impl Frame {
-    /// The bytes of the frame in front of (or behind) `body`.
+    /// Encodes the frame, including the checksum of `body`.
     pub(crate) fn encode(&self, body: &[u8]) -> [u8; FRAME_BYTES] {
         let mut bytes = [0; FRAME_BYTES];
         bytes[..SEED_BYTES].copy_from_slice(&self.seed());
@@ -76,7 +84,8 @@ impl Frame {
         bytes
     }
 
-    /// Reads a frame of any segment; `None` if this is none.
+    /// Decodes a frame, which may belong to any segment. Returns `None` if the input is too short
+    /// or has the wrong magic or checksum.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Frame> {
         let mut reader = Reader::new(bytes.get(..FRAME_BYTES)?);
         let magic = reader.take(3).ok()?;
@@ -100,12 +109,12 @@ impl Frame {
         })
     }
 
-    /// The checksum that the body's bytes are added to.
+    /// Returns the initial CRC value for the body checksum.
     pub(crate) fn body_seed(&self) -> u32 {
         crc32c::crc32c(&self.seed())
     }
 
-    /// Bytes of the body of a group: blob, digest, zeros.
+    /// Returns the length of a write group's body: blob, digest and padding.
     pub(crate) fn body_len(&self) -> u64 {
         padded(u64::from(self.blob_len) + u64::from(self.digest_len))
     }
@@ -124,12 +133,13 @@ impl Frame {
     }
 }
 
-/// Rounds up to where the next group may begin.
+/// Rounds `len` up to the write group alignment.
 pub(crate) fn padded(len: u64) -> u64 {
     len.next_multiple_of(ALIGNMENT)
 }
 
-/// The checksum of one entry. It covers whose entry it is, so that no other one passes for it.
+/// Computes an entry's checksum. It also covers the region, index and term, so that reading the
+/// wrong entry is detected.
 pub(crate) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8]) -> u32 {
     let mut head = [0; 25];
     head[..8].copy_from_slice(&region.to_be_bytes());
@@ -139,10 +149,10 @@ pub(crate) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8
     crc32c::crc32c_append(crc32c::crc32c(&head), data)
 }
 
-/// Bytes of an entry in the blob beside its data: its kind.
+/// The blob overhead per entry: one byte for its kind.
 pub(crate) const BLOB_ENTRY_BYTES: usize = 1;
 
-/// Size of the data and checksum of an entry, as the digest has them.
+/// An entry's payload size and checksum, as stored in the digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryDigest {
     pub(crate) len: u32,
@@ -156,35 +166,36 @@ const BASE: u8 = 4;
 const RESET: u8 = 5;
 const REMOVE: u8 = 6;
 
-/// Bytes of an operation with entries beside their [`ENTRY_DIGEST_BYTES`].
+/// The encoded size of an entries operation, excluding the [`ENTRY_DIGEST_BYTES`] per entry.
 pub(crate) const ENTRIES_BYTES: usize = 1 + 8 + 8 + 8 + 4;
-/// Bytes of an entry in the digest.
+/// The encoded size of one entry in the digest.
 pub(crate) const ENTRY_DIGEST_BYTES: usize = 4 + 4;
-/// Bytes of a state beside the state.
+/// The encoded size of a state operation, excluding the value.
 pub(crate) const STATE_BYTES: usize = 1 + 8 + 4;
-/// Bytes of an operation that sets a base.
+/// The encoded size of a base or reset operation.
 pub(crate) const BASE_BYTES: usize = 1 + 8 + 8 + 8;
-/// Bytes of the removal of a region.
+/// The encoded size of a remove operation.
 pub(crate) const REMOVE_BYTES: usize = 1 + 8;
 
-/// An operation as the digest has it.
+/// A decoded digest operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DigestOp<'a> {
-    /// Entries of one term from `first` on. They take the place of everything from `first` on.
+    /// Appends entries of one term, replacing all existing entries from index `first` onwards.
     Entries { region: u64, first: u64, term: u64, sizes: Sizes<'a> },
-    /// Entries of one term from `first` on, which were there already and lie here now.
+    /// Moves existing entries of one term, starting at index `first`, into this write group. Does
+    /// not truncate the log.
     Rewritten { region: u64, first: u64, term: u64, sizes: Sizes<'a> },
-    /// The state of the region.
+    /// Sets the region's state.
     State { region: u64, state: &'a [u8] },
-    /// Entries up to `index` are forgotten.
+    /// Compacts the log up to and including `index`.
     Base { region: u64, index: u64, term: u64 },
-    /// All entries are forgotten.
+    /// Discards all entries and sets the base.
     Reset { region: u64, index: u64, term: u64 },
-    /// The region is forgotten.
+    /// Removes the region.
     Remove { region: u64 },
 }
 
-/// The entries of an operation.
+/// The encoded [`EntryDigest`]s of an entries operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes<'a>(&'a [u8]);
 
@@ -199,7 +210,7 @@ impl Sizes<'_> {
     }
 }
 
-/// Appends an operation with entries of one term.
+/// Encodes an operation that appends or rewrites entries of one term.
 pub(crate) fn put_entries(
     out: &mut Vec<u8>,
     origin: Origin,
@@ -213,7 +224,7 @@ pub(crate) fn put_entries(
         Origin::Rewritten => REWRITTEN,
     });
     put_u64s(out, [region, first, term]);
-    let count = u32::try_from(entries.len()).expect("a batch has less than 4 GiB");
+    let count = u32::try_from(entries.len()).expect("entry count should fit in u32");
     out.extend_from_slice(&count.to_be_bytes());
     for EntryDigest { len, crc } in entries {
         out.extend_from_slice(&len.to_be_bytes());
@@ -221,37 +232,37 @@ pub(crate) fn put_entries(
     }
 }
 
-/// Where entries come from.
+/// Whether entries are newly appended or rewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// From an owner.
+    /// The entries were appended by a caller.
     New,
-    /// From an older segment, which is to be freed.
+    /// The entries were copied from an older segment so that it can be freed.
     Rewritten,
 }
 
-/// Appends a state.
+/// Encodes an operation that sets a region's state.
 pub(crate) fn put_state(out: &mut Vec<u8>, region: u64, state: &[u8]) {
     out.push(STATE);
     put_u64s(out, [region]);
-    let len = u32::try_from(state.len()).expect("states are small");
+    let len = u32::try_from(state.len()).expect("state length should fit in u32");
     out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(state);
 }
 
-/// Appends a base that keeps what follows it.
+/// Encodes an operation that sets a region's base and keeps the entries after it.
 pub(crate) fn put_base(out: &mut Vec<u8>, region: u64, index: u64, term: u64) {
     out.push(BASE);
     put_u64s(out, [region, index, term]);
 }
 
-/// Appends a base behind which nothing follows.
+/// Encodes an operation that sets a region's base and discards all its entries.
 pub(crate) fn put_reset(out: &mut Vec<u8>, region: u64, index: u64, term: u64) {
     out.push(RESET);
     put_u64s(out, [region, index, term]);
 }
 
-/// Appends the removal of a region.
+/// Encodes an operation that removes a region.
 pub(crate) fn put_remove(out: &mut Vec<u8>, region: u64) {
     out.push(REMOVE);
     put_u64s(out, [region]);
@@ -263,7 +274,7 @@ fn put_u64s<const N: usize>(out: &mut Vec<u8>, values: [u64; N]) {
     }
 }
 
-/// Reads the first operation of a digest.
+/// Decodes the next operation of a digest.
 pub(crate) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, DecodeError> {
     let kind = reader.u8()?;
     let region = reader.u64()?;
@@ -282,22 +293,23 @@ pub(crate) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, Decod
         BASE => DigestOp::Base { region, index: reader.u64()?, term: reader.u64()? },
         RESET => DigestOp::Reset { region, index: reader.u64()?, term: reader.u64()? },
         REMOVE => DigestOp::Remove { region },
-        _ => return Err(DecodeError::Invalid("operation of a raft log")),
+        _ => return Err(DecodeError::Invalid("raft log operation type")),
     })
 }
 
-/// A group as a footer has it.
+/// A write group's record in a footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterGroup<'a> {
-    /// Where its frame begins.
+    /// The file offset of the group's frame.
     pub(crate) offset: u32,
     pub(crate) digest: &'a [u8],
 }
 
-/// Appends a group to what a footer holds.
+/// Appends a write group's record to a footer body.
 pub(crate) fn put_footer_group(out: &mut Vec<u8>, offset: u32, digest: &[u8]) {
-    let len = u32::try_from(digest.len()).expect("a batch has less than 4 GiB");
-    // It stays for as long as its segment: an eighth of room is enough, where a vector by itself takes twice what it needs.
+    let len = u32::try_from(digest.len()).expect("digest length should fit in u32");
+    // This buffer lives until the segment is sealed. Grow it by an eighth at a time, because
+    // `Vec`'s default doubling would waste too much memory.
     if out.capacity() - out.len() < 8 + digest.len() {
         out.reserve_exact((8 + digest.len()).max(out.len() / 8));
     }
@@ -306,7 +318,7 @@ pub(crate) fn put_footer_group(out: &mut Vec<u8>, offset: u32, digest: &[u8]) {
     out.extend_from_slice(digest);
 }
 
-/// Reads the first group of what a footer holds.
+/// Decodes the next write group record of a footer body.
 pub(crate) fn read_footer_group<'a>(
     reader: &mut Reader<'a>,
 ) -> Result<FooterGroup<'a>, DecodeError> {
@@ -316,26 +328,26 @@ pub(crate) fn read_footer_group<'a>(
 const SEGMENT_SUFFIX: &str = ".log";
 const SPARE_SUFFIX: &str = ".spare";
 
-/// The file of the segment whose first group has this number.
+/// Returns the file name of the segment whose first write group is `first_number`.
 pub(crate) fn segment_file_name(first_number: u64) -> String {
     format!("{first_number:020}{SEGMENT_SUFFIX}")
 }
 
-/// A file that is ready to become a segment.
+/// Returns the file name of a spare, which is a preallocated or recycled file for a future segment.
 pub(crate) fn spare_file_name(number: u64) -> String {
     format!("{number:020}{SPARE_SUFFIX}")
 }
 
-/// What a file name stands for.
+/// A parsed Raft log file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileName {
-    /// A segment, by the number of its first group.
+    /// A segment, identified by the number of its first write group.
     Segment(u64),
-    /// A spare.
+    /// A spare file, identified by a sequence number.
     Spare(u64),
 }
 
-/// Reads a file name; `None` if it is somebody else's.
+/// Parses a file name. Returns `None` if the file does not belong to the Raft log.
 pub(crate) fn parse_file_name(name: &str) -> Option<FileName> {
     let number = |digits: &str| {
         (digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit()))
@@ -377,7 +389,7 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes;
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Frame::decode(&damaged), None, "bit {bit}");
+            assert_eq!(Frame::decode(&damaged), None, "flipped bit {bit} was not detected");
         }
         assert_eq!(Frame::decode(&bytes[..47]), None);
     }
@@ -393,7 +405,7 @@ mod tests {
         ]
         .map(|frame| frame.body_seed());
         for (i, seed) in seeds.iter().enumerate() {
-            assert!(!seeds[..i].contains(seed), "{seeds:?}");
+            assert!(!seeds[..i].contains(seed), "seeds should be distinct: {seeds:?}");
         }
     }
 
@@ -414,7 +426,7 @@ mod tests {
             ops.push(read_op(&mut reader).unwrap());
             borders.push(out.len() - reader.remaining());
         }
-        let DigestOp::Entries { sizes: both, .. } = &ops[0] else { panic!("{:?}", ops[0]) };
+        let DigestOp::Entries { sizes: both, .. } = &ops[0] else { panic!("expected an entries operation, got {:?}", ops[0]) };
         assert_eq!(both.iter().collect::<Vec<_>>(), sizes);
         assert!(matches!(ops[1], DigestOp::Rewritten { region: 1, first: 2, term: 3, .. }));
         assert_eq!(
@@ -445,7 +457,7 @@ mod tests {
                     break error;
                 }
             };
-            assert_eq!(last, DecodeError::Truncated, "cut at {cut}");
+            assert_eq!(last, DecodeError::Truncated, "truncated to {cut} bytes");
         }
         assert!(matches!(read_op(&mut Reader::new(&[9; 9])), Err(DecodeError::Invalid(_))));
     }

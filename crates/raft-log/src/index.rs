@@ -1,4 +1,5 @@
-//! What the log holds, region by region: where each entry lies, the base, the state.
+//! The in-memory index. For each region, it holds the base, the state and the disk location of
+//! every entry.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -12,39 +13,39 @@ use crate::{
     segments::{Location, Ordinal, RECORD_COST, Segments},
 };
 
-/// The log of one region.
+/// The index of one region's log.
 #[derive(Debug)]
 pub(crate) struct Region {
     pub(crate) base: Base,
-    /// The entries from the one after the base on.
+    /// The location of each entry, starting at `base.index + 1`.
     pub(crate) entries: VecDeque<Location>,
-    /// The bytes of their data.
+    /// The total payload size of `entries`, in bytes.
     pub(crate) bytes: u64,
-    /// The last of them, as far as they are in memory.
+    /// The cached suffix of the region's entries.
     pub(crate) recent: VecDeque<Recent>,
     pub(crate) state: Option<State>,
 }
 
-/// The place before the first entry.
+/// The index and term of the entry just before a region's first retained entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Base {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// Where it is recorded.
+    /// The segment that contains the latest record of this base.
     pub(crate) segment: Ordinal,
 }
 
-/// The owner's small value.
+/// A region's state: a small opaque value set by the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) value: Bytes,
-    /// Where it is recorded.
+    /// The segment that contains the latest record of this state.
     pub(crate) segment: Ordinal,
 }
 
 impl State {
     fn cost(&self) -> u64 {
-        // It lies in the digest and in the footer.
+        // The value is stored twice, in the digest and in the footer.
         2 * self.value.len() as u64 + RECORD_COST
     }
 }
@@ -63,12 +64,13 @@ impl Region {
         }
     }
 
-    /// The bytes of the data of all entries.
+    /// Returns the total payload size of the region's entries.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The last entry before those at the end whose data have `bytes` together, at most.
+    /// Returns the index to compact to so that the longest suffix with at most `bytes` of payload
+    /// remains.
     pub(crate) fn before_last(&self, bytes: u64) -> u64 {
         let mut sum = 0;
         let fits = |location: &&Location| {
@@ -82,12 +84,12 @@ impl Region {
         self.base.index + self.entries.len() as u64
     }
 
-    /// The index of the first entry that is in memory; the one after the last if none is.
+    /// Returns the index of the first cached entry, or `last_index + 1` if none is cached.
     pub(crate) fn first_recent(&self) -> u64 {
         self.last_index() + 1 - self.recent.len() as u64
     }
 
-    /// Where the entry at `index` lies.
+    /// Returns the disk location of the entry at `index`.
     pub(crate) fn location(&self, index: u64) -> Option<&Location> {
         self.entries.get(self.position(index)?)
     }
@@ -97,7 +99,7 @@ impl Region {
         self.entries.get_mut(position)
     }
 
-    /// The entry at `index`, if it is in memory.
+    /// Returns the entry at `index` if it is cached.
     pub(crate) fn recent(&self, index: u64) -> Option<&Recent> {
         let position = index.checked_sub(self.first_recent())?;
         self.recent.get(usize::try_from(position).ok()?)
@@ -108,21 +110,21 @@ impl Region {
     }
 }
 
-/// The bytes of the data of entries.
+/// Returns the total payload size of `entries`.
 fn sum<'a>(entries: impl Iterator<Item = &'a Location>) -> u64 {
     entries.map(|location| u64::from(location.len)).sum()
 }
 
-/// The log of all regions, and what it needs of the segments.
+/// The index of all regions, with the segment liveness accounting and the entry cache.
 #[derive(Debug)]
 pub(crate) struct Index {
-    /// Boxed: the map is at most full.
+    /// Regions are boxed so that the map's unused slots take little memory.
     pub(crate) regions: FxHashMap<u64, Box<Region>>,
     pub(crate) segments: Segments,
     pub(crate) cache: Cache,
 }
 
-/// A new entry.
+/// An entry to add to the index and the cache.
 pub(crate) struct NewEntry {
     pub(crate) location: Location,
     pub(crate) kind: u8,
@@ -130,7 +132,8 @@ pub(crate) struct NewEntry {
 }
 
 impl Index {
-    /// The region, which is created with base (0, 0), recorded in `segment`, if it is new. Says whether it was.
+    /// Creates `region` with base (0, 0), recorded in `segment`, if it does not exist. Returns
+    /// whether it was created.
     pub(crate) fn touch(&mut self, region: u64, segment: Ordinal) -> Created {
         if self.regions.contains_key(&region) {
             return Created::No;
@@ -141,7 +144,8 @@ impl Index {
         Created::Yes
     }
 
-    /// Appends entries of one segment from `first` on, in the place of what is there. They continue the log.
+    /// Appends `entries`, replacing all existing entries from index `first` onwards. They must all
+    /// be in one segment and must not leave a gap.
     pub(crate) fn append(
         &mut self,
         id: u64,
@@ -150,7 +154,7 @@ impl Index {
         entries: impl Iterator<Item = NewEntry>,
     ) {
         let Index { regions, segments, cache } = self;
-        let region = regions.get_mut(&id).expect("the region was touched");
+        let region = regions.get_mut(&id).expect("region should have been created");
         let kept = (first - region.base.index - 1) as usize;
         if kept < region.entries.len() {
             let kept_recent = first.saturating_sub(region.first_recent()) as usize;
@@ -170,9 +174,9 @@ impl Index {
         segments.hold_entries(id, locations);
     }
 
-    /// Drops the entries up to `base.index`, and sets the base.
+    /// Discards the entries up to and including `base.index`, and sets the base.
     pub(crate) fn compact(&mut self, id: u64, base: Base) {
-        let region = self.regions.get_mut(&id).expect("the region was touched");
+        let region = self.regions.get_mut(&id).expect("region should have been created");
         let first_recent = region.first_recent();
         let dropped = (base.index - region.base.index) as usize;
         let dropped_recent = (base.index + 1).saturating_sub(first_recent) as usize;
@@ -183,9 +187,9 @@ impl Index {
         self.move_base(id, base);
     }
 
-    /// Drops all entries, and sets the base.
+    /// Discards all entries and sets the base.
     pub(crate) fn reset(&mut self, id: u64, base: Base) {
-        let region = self.regions.get_mut(&id).expect("the region was touched");
+        let region = self.regions.get_mut(&id).expect("region should have been created");
         self.cache.forget(region.recent.drain(..));
         region.bytes = 0;
         self.segments.release_entries(id, region.entries.drain(..));
@@ -193,7 +197,7 @@ impl Index {
     }
 
     fn move_base(&mut self, id: u64, base: Base) {
-        let region = self.regions.get_mut(&id).expect("the region was touched");
+        let region = self.regions.get_mut(&id).expect("region should have been created");
         if region.base.segment != base.segment {
             self.segments.release_record(id, region.base.segment, RECORD_COST);
             self.segments.hold_record(id, base.segment, RECORD_COST);
@@ -202,10 +206,10 @@ impl Index {
     }
 
     pub(crate) fn put_state(&mut self, id: u64, state: State) {
-        let region = self.regions.get_mut(&id).expect("the region was touched");
+        let region = self.regions.get_mut(&id).expect("region should have been created");
         let new = (state.segment, state.cost());
         let old = region.state.replace(state).map(|old| (old.segment, old.cost()));
-        // Mostly the new one takes the place of the old one.
+        // Usually the segment and size are unchanged, so the accounting needs no update.
         if old != Some(new) {
             if let Some((segment, cost)) = old {
                 self.segments.release_record(id, segment, cost);
@@ -214,11 +218,12 @@ impl Index {
         }
     }
 
-    /// See [`RaftLog::rest`](super::RaftLog::rest).
+    /// Implements [`RaftLog::evict_cache`](super::RaftLog::evict_cache).
     pub(crate) fn rest(&mut self, id: u64, durable: Ticket) {
         if let Some(region) = self.regions.get_mut(&id) {
             self.cache.rest(&mut region.recent, durable);
-            // A longer one would be copied each time its region sleeps.
+            // Shrink only small buffers. A large one would be copied every time its region
+            // hibernates.
             if region.entries.capacity() <= SMALL {
                 region.entries.shrink_to_fit();
             }
@@ -235,7 +240,7 @@ impl Index {
         }
     }
 
-    /// The entry at `index` lies at `new` now, if it still was at `old`.
+    /// Moves the entry at `index` to location `new`, provided that it is still at `old`.
     pub(crate) fn relocate(&mut self, id: u64, index: u64, old: &Location, new: Location) {
         let Some(region) = self.regions.get_mut(&id) else { return };
         if let Some(location) = region.location_mut(index).filter(|location| *location == old) {
@@ -245,7 +250,7 @@ impl Index {
         }
     }
 
-    /// A region as a start has found it.
+    /// Inserts a region that was rebuilt during recovery.
     pub(crate) fn restore(&mut self, id: u64, mut region: Region) {
         region.bytes = sum(region.entries.iter());
         self.segments.hold_record(id, region.base.segment, RECORD_COST);
@@ -256,12 +261,12 @@ impl Index {
         self.regions.insert(id, Box::new(region));
     }
 
-    /// Where the log of a region begins and ends, also if it has nothing.
+    /// Returns the bounds of a region's log, which are all zero for an unknown region.
     pub(crate) fn bounds(&self, id: u64) -> Bounds {
         self.regions.get(&id).map(|region| region.bounds()).unwrap_or_default()
     }
 
-    /// Checks that all of `range`, which is not empty, is there.
+    /// Returns the region if its log contains all of `range`, which must not be empty.
     pub(crate) fn find(&self, id: u64, range: &Range<u64>) -> Result<&Region> {
         let region = self.regions.get(&id);
         let Bounds { base_index, last_index, .. } =
@@ -276,17 +281,18 @@ impl Index {
     }
 }
 
-/// Entries for which a log may have room though it does not need it.
+/// The capacity up to which a region's location buffer is not shrunk after compaction.
 const SMALL: usize = 64;
 
-/// A log that was long once does not keep its memory for ever.
+/// Shrinks the buffer if it is less than a quarter full, so that a log that was once long releases
+/// its memory.
 fn shrink(entries: &mut VecDeque<Location>) {
     if SMALL.max(4 * entries.len()) < entries.capacity() {
         entries.shrink_to(2 * entries.len());
     }
 }
 
-/// Whether something was created just now.
+/// Whether [`Index::ensure_region`] created the region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Created {
     Yes,

@@ -1,25 +1,31 @@
-//! One append-only log for all Raft groups of a store.
+//! A single append-only log shared by all Raft groups on a store.
 //!
-//! Batches of many regions are appended in memory ([`RaftLog::append`]) and readable at once. One owner, the
-//! [`RaftLogWriter`], makes durable what has come together: all of it becomes one *group*, which costs one write and one
-//! sync. Between syncs the same owner does a little housekeeping at a time ([`RaftLogWriter::maintain`]).
+//! [`RaftLog::append`] adds a batch of operations on any number of regions. The batch is buffered
+//! in memory and is readable immediately. The single [`RaftLogWriter`] uses group commit: it
+//! combines all pending batches into a *write group*, which costs one write and one fsync. Between
+//! syncs, the writer performs maintenance in small steps ([`RaftLogWriter::maintain`]).
 //!
-//! # The contract
+//! # Guarantees
 //!
-//! 1. **Atomicity.** A [`LogBatch`] takes effect as a whole over all its regions, also after a crash.
-//! 2. **Order.** Batches take effect in the order of their [`Ticket`]s. After a crash a prefix of that order is there,
-//!    and at least everything up to the last ticket that [`RaftLogWriter::sync`] has returned.
-//! 3. **Reads** see what is appended, durable or not. Who must not speak of what is not durable compares tickets.
-//! 4. **Poison.** After a failed write, sync, read or checksum the log refuses appends, syncs and reads of entries, for
-//!    good. Nothing is tried again, and nothing is durable after it that was not before.
-//! 5. **Damage.** A group that is torn by a crash can only be the last one, and is cut off at the next start. Any other
-//!    damage is refused, with file and offset: at the start, or, in the data of an entry of a sealed segment, when the
-//!    entry is read. Nothing is dropped silently. (Damage to the very last group looks like a torn one.)
+//! 1. **Atomicity.** A [`LogBatch`] applies atomically across all its regions, even after a crash.
+//! 2. **Ordering.** Batches apply in [`Ticket`] order. A crash preserves a prefix of that order,
+//!    which includes at least the last ticket returned by [`RaftLogWriter::sync`].
+//! 3. **Visibility.** Reads see all appended batches, whether durable or not. A caller that needs
+//!    durability compares tickets.
+//! 4. **Poisoning.** After a failed write, fsync, read or checksum check, the log permanently
+//!    rejects appends, syncs and entry reads. Nothing is retried, and no further batch is reported
+//!    as durable.
+//! 5. **Corruption detection.** A crash can only tear the last write group, which recovery
+//!    discards. Any other corruption is reported with its file and offset. Recovery detects it,
+//!    except for entry data in sealed segments, which is verified when it is read. No data is
+//!    dropped silently, with one exception: corruption in the last write group is indistinguishable
+//!    from a torn write.
 //!
-//! A region that was never mentioned has an empty log with base (0, 0) and no state; the first operation that mentions
-//! it creates it.
+//! A region's *base* is the index and term of the entry just before its first retained entry. An
+//! unknown region has an empty log with base (0, 0) and no state. The first operation that writes
+//! to a region creates it.
 //!
-//! docs/formats.md describes the bytes.
+//! See docs/formats.md for the on-disk format.
 #![forbid(unsafe_code)]
 
 mod batch;

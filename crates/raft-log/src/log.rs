@@ -1,4 +1,4 @@
-//! The log as its readers and appenders see it.
+//! The [`RaftLog`] handle, which provides reads and appends.
 
 use std::{
     fmt,
@@ -19,37 +19,37 @@ use crate::{
     state::{Prepared, State},
 };
 
-/// The number of an append since the log was opened: the first is 1, each later one is greater by one. `Ticket(0)` is
-/// what was there when the log was opened, all of it durable.
+/// The sequence number of an appended batch. Tickets start at 1 each time the log is opened and
+/// increase by 1. `Ticket(0)` stands for the recovered contents, which are all durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Where the log of a region begins and ends: it has the entries `base_index + 1 ..= last_index`.
+/// The bounds of a region's log, which contains the entries `base_index + 1..=last_index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
-    /// The last index that is forgotten; 0 if none is.
+    /// The index of the last compacted entry, or 0 if there is none.
     pub base_index: u64,
-    /// The term of the entry that was there; 0 if there was none.
+    /// The term of the entry at `base_index`, or 0 if there is none.
     pub base_term: u64,
-    /// The last index; `base_index` if the log is empty.
+    /// The index of the last entry, or `base_index` if the log is empty.
     pub last_index: u64,
 }
 
-/// A handle to the log: reads and appends, from any thread. Clones are handles to the same log.
+/// A thread-safe handle for reading and appending to the log. Clones refer to the same log.
 ///
-/// Nothing here waits for the disk but the reading of entries that are not in memory any more.
+/// Once the log is open, the only operation that blocks on disk I/O is reading uncached entries.
 #[derive(Clone)]
 pub struct RaftLog {
     shared: Arc<Shared>,
 }
 
-/// What handles and the writer share.
+/// The state shared by all [`RaftLog`] handles and the writer.
 pub(crate) struct Shared {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
     pub(crate) poison: Poison,
-    /// Held for moments only, never over I/O.
+    /// This lock is held only briefly and never during I/O.
     state: Mutex<State>,
 }
 
@@ -73,22 +73,23 @@ impl Shared {
 
     pub(crate) fn sync_dir(&self) -> engine::Result<()> {
         let synced = self.fs.sync_dir(&self.dir);
-        synced.map_err(|error| io_error("sync of the raft log's folder", &self.dir, error))
+        synced.map_err(|error| io_error("fsync of the raft log directory", &self.dir, error))
     }
 }
 
 impl RaftLog {
-    /// What a caller has to count for an entry beside its data when it compares with the `max_bytes` of
+    /// The bytes charged per entry, in addition to its payload, against the `max_bytes` limit of
     /// [`entries`](RaftLog::entries).
     pub const ENTRY_OVERHEAD: usize = 32;
 
-    /// Opens the log in `dir`, which is created if it is missing. Nothing is written for an empty log. The caller holds
-    /// the lock of the data directory.
+    /// Opens and recovers the log in `dir`, creating the directory if necessary. No files are
+    /// created for an empty log. The caller must hold the data directory lock.
     ///
-    /// When this returns everything that is found is durable; a torn end is cut off.
+    /// On return, all recovered data is durable and any torn write at the end has been discarded.
     ///
     /// # Errors
-    /// `Failed`: I/O, or damage (with file and offset); an option that makes no sense (`Mismatch`).
+    /// Returns `Failed` on an I/O error, on corruption (with the file and offset), or if an option
+    /// is invalid (`Mismatch`).
     pub fn open(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -97,36 +98,39 @@ impl RaftLog {
         recovery::open(fs, dir, options)
     }
 
-    /// Appends a batch: readable when this returns, and durable once [`RaftLogWriter::sync`] has returned this ticket
-    /// or a later one. Costs no I/O.
+    /// Appends a batch without doing any I/O. The batch is readable when this returns. It is
+    /// durable once [`RaftLogWriter::sync`] has returned this ticket or a later one.
     ///
-    /// The caller bounds what waits.
+    /// The log does not limit the amount of unsynced data, so the caller must apply backpressure.
     ///
     /// # Errors
-    /// `Gap`, `Compacted` (entries at or below the base), `Unavailable` (compaction beyond the end), `TooLarge`: the
-    /// batch makes no sense, nothing of it was taken and the log goes on. `Failed`: the log has stopped.
+    /// An invalid batch is rejected as a whole, and the log remains usable. The error is `Gap` for
+    /// non-contiguous entries, `Compacted` for entries at or below the base, `Unavailable` for
+    /// compaction past the last entry, or `TooLarge`. Returns `Failed` if the log is poisoned.
     pub fn append(&self, batch: LogBatch) -> Result<Ticket> {
         let batch = Prepared::new(batch.operations);
         let mut state = self.shared.state();
-        // Under the lock: no append is taken after the writer has failed.
+        // Check under the lock, so that no append is accepted after the writer has failed.
         self.shared.poison.check()?;
         state.append(batch)
     }
 
-    /// Whether the log still works.
+    /// Checks that the log is still usable.
     ///
     /// # Errors
-    /// It has stopped, and why.
+    /// Returns `Failed` with the original cause if the log is poisoned.
     pub fn check(&self) -> Result<()> {
         Ok(self.shared.poison.check()?)
     }
 
-    /// The entries `low .. high`, as many as cost at most `max_bytes` together (their data, and
-    /// [`ENTRY_OVERHEAD`](RaftLog::ENTRY_OVERHEAD) each), at least one. None if `high <= low`.
+    /// Returns the entries in `low..high`, up to a total of `max_bytes`, but at least one. Each
+    /// entry counts as its payload size plus [`ENTRY_OVERHEAD`](RaftLog::ENTRY_OVERHEAD). Returns
+    /// no entries if `high <= low`.
     ///
     /// # Errors
-    /// `Compacted` if `low` is at or below the base; `Unavailable` if `high - 1` is beyond the last index; `Failed`: a
-    /// file could not be read or is damaged, and the log has stopped.
+    /// Returns `Compacted` if `low` is at or below the base, and `Unavailable` if `high - 1` is
+    /// past the last index. Returns `Failed` if a segment is unreadable or corrupt, which poisons
+    /// the log.
     pub fn entries(
         &self,
         region: u64,
@@ -144,23 +148,24 @@ impl RaftLog {
             let (entries, missing) = in_memory(region_log, low, high, max_bytes);
             let reads = plan(&missing, |location| {
                 let file = state.index.segments.get(location.segment).file.clone();
-                file.expect("what is not in memory is written")
+                file.expect("uncached entry should be on disk")
             });
             state.statistics.entries_read += missing.len() as u64;
             (entries, reads)
         };
         for read in &reads {
             let done = read.perform(region, &mut entries);
-            // As with an engine: what can't be read stops the log.
+            // A failed read poisons the log, as it does in the storage engine.
             done.map_err(|error| self.shared.poison.set(error))?;
         }
         Ok(entries)
     }
 
-    /// The term of the entry at `index`, from the base to the last one, both included.
+    /// Returns the term of the entry at `index`, which must be in `base_index..=last_index`.
     ///
     /// # Errors
-    /// `Compacted` below the base, `Unavailable` beyond the end.
+    /// Returns `Compacted` if `index` is below the base, and `Unavailable` if it is past the last
+    /// index.
     pub fn term(&self, region: u64, index: u64) -> Result<u64> {
         let state = self.shared.state();
         let Bounds { base_index, base_term, .. } = state.index.bounds(region);
@@ -168,51 +173,51 @@ impl RaftLog {
             return Ok(base_term);
         }
         let known = state.index.find(region, &(index..index.saturating_add(1)))?;
-        Ok(known.location(index).expect("the index was found").term)
+        Ok(known.location(index).expect("index should be within the checked bounds").term)
     }
 
-    /// Where the log of a region begins and ends; `None` if the log has nothing of the region.
+    /// Returns the bounds of a region's log, or `None` if the region is unknown.
     pub fn bounds(&self, region: u64) -> Option<Bounds> {
         self.shared.state().index.regions.get(&region).map(|region| region.bounds())
     }
 
-    /// Nobody needs the entries of a region soon: those that are durable leave the memory.
+    /// Evicts an idle region's entries from the cache, provided that all of them are durable.
     pub fn rest(&self, region: u64) {
         let state = &mut *self.shared.state();
         state.index.rest(region, state.durable);
     }
 
-    /// The bytes of the data of a region's entries.
+    /// Returns the total payload size of a region's entries, in bytes.
     pub fn bytes(&self, region: u64) -> u64 {
         self.shared.state().index.regions.get(&region).map_or(0, |region| region.bytes())
     }
 
-    /// The last entry before those at the end of a region's log whose data have `bytes` together, at most: up to there
-    /// the log is compacted so that so much is left. Looks at all that is left.
+    /// Returns the index to compact a region's log to so that at most `bytes` of payload remain.
+    /// Takes time linear in the number of remaining entries.
     pub fn before_last(&self, region: u64, bytes: u64) -> u64 {
         let state = self.shared.state();
         state.index.regions.get(&region).map_or(0, |region| region.before_last(bytes))
     }
 
-    /// The state that was put last; `None` if there is none.
+    /// Returns the region's latest state, or `None` if it has none.
     pub fn state(&self, region: u64) -> Option<Bytes> {
         let state = self.shared.state();
         state.index.regions.get(&region)?.state.as_ref().map(|state| state.value.clone())
     }
 
-    /// The regions of which the log has something, in ascending order.
+    /// Returns the ids of all regions in the log, in ascending order.
     pub fn regions(&self) -> Vec<u64> {
         let mut regions: Vec<u64> = self.shared.state().index.regions.keys().copied().collect();
         regions.sort_unstable();
         regions
     }
 
-    /// Everything up to this ticket is durable.
+    /// Returns the latest durable ticket. All earlier tickets are durable too.
     pub fn durable(&self) -> Ticket {
         self.shared.state().durable
     }
 
-    /// What the log did and holds.
+    /// Returns the log's activity counters and current resource usage.
     pub fn statistics(&self) -> Statistics {
         let state = self.shared.state();
         let segments = &state.index.segments;
@@ -238,14 +243,15 @@ impl fmt::Debug for RaftLog {
     }
 }
 
-/// An entry whose data have to be read.
+/// An uncached entry whose payload must be read from disk.
 struct Missing {
-    /// Which of the entries of the answer.
+    /// The entry's position in the result vector.
     position: usize,
     location: Location,
 }
 
-/// The entries from `low` on that cost at most `max_bytes`, without the data of those that are not in memory.
+/// Collects the entries in `low..high`, up to `max_bytes`. Uncached entries get a placeholder
+/// payload and are listed in the second return value.
 fn in_memory(
     region: &Region,
     low: u64,
@@ -256,7 +262,7 @@ fn in_memory(
     let mut missing = Vec::new();
     let mut cost = 0_usize;
     for index in low..high {
-        let location = *region.location(index).expect("the range was found");
+        let location = *region.location(index).expect("index should be within the checked bounds");
         cost = cost.saturating_add(location.len as usize + RaftLog::ENTRY_OVERHEAD);
         if max_bytes < cost && !entries.is_empty() {
             break;
@@ -273,15 +279,15 @@ fn in_memory(
     (entries, missing)
 }
 
-/// One read of entries that lie side by side.
+/// A single disk read that covers adjacent entries.
 struct Read {
     file: Arc<SegmentFile>,
-    /// Which of the entries of the answer.
+    /// The position of the first entry in the result vector.
     first: usize,
     locations: Vec<Location>,
 }
 
-/// Which reads it takes to have what is missing.
+/// Coalesces the uncached entries into one read per contiguous byte range.
 fn plan(missing: &[Missing], file: impl Fn(&Location) -> Arc<SegmentFile>) -> Vec<Read> {
     let side_by_side = |a: &Missing, b: &Missing| {
         a.position + 1 == b.position
@@ -303,10 +309,10 @@ fn end(location: &Location) -> u64 {
 }
 
 impl Read {
-    /// Reads, verifies each entry, and fills in what was missing.
+    /// Reads the entries from disk into `entries` and verifies their checksums.
     fn perform(&self, region: u64, entries: &mut [LogEntry]) -> engine::Result<()> {
         let start = u64::from(self.locations[0].offset);
-        let last = self.locations.last().expect("a read has at least one entry");
+        let last = self.locations.last().expect("read should cover at least one entry");
         let mut bytes = vec![0; (end(last) - start) as usize];
         self.file.read(&mut bytes, start)?;
         let mut rest = Bytes::from(bytes);
@@ -320,7 +326,7 @@ impl Read {
     }
 }
 
-/// Checks an entry that was read against the checksum that the index has of it.
+/// Verifies an entry read from disk against the checksum in the index.
 pub(crate) fn verify(
     file: &SegmentFile,
     region: u64,
@@ -331,6 +337,6 @@ pub(crate) fn verify(
     if format::entry_crc(region, *index, *term, *kind, data) == location.crc {
         return Ok(());
     }
-    let detail = format!("entry {index} of region {region} does not match its checksum");
+    let detail = format!("checksum mismatch for entry {index} of region {region}");
     Err(file.damaged(u64::from(location.offset), &detail))
 }

@@ -1,13 +1,18 @@
-//! Housekeeping, in bounded steps: footers, spares, and the freeing of what nobody needs.
+//! Incremental log maintenance: sealing full segments, preallocating spares and reclaiming space.
 //!
-//! Segments are freed oldest first, so that a record that hides older ones (a removal, a compaction, an overwritten end)
-//! outlives them. Before a file goes a durable group has said that it does not count any more: so a start can tell a file
-//! that was freed from one that is missing.
+//! Segments are freed oldest first. A record that supersedes older ones, such as a removal,
+//! compaction or truncation, therefore outlives them. Before a segment file is freed, a durable
+//! write group must mark it as obsolete. This lets recovery distinguish a freed segment from a
+//! missing one.
 //!
-//! The oldest segment is emptied by writing again what is still needed of it, but only while at least half of the log is
-//! dead. Then each byte that is written again goes with one that is freed, however the regions behave; and the log is
-//! hardly larger than `purge_bytes` or twice its live part. That this comes to an end takes counting the live part at
-//! what it takes at most (`segments.rs`), and pieces that waste little at the end of a segment.
+//! If the oldest segment still has live data, that data is rewritten to the end of the log. This
+//! happens only while at least half of the log is garbage, so each rewritten byte is matched by a
+//! freed byte under any workload. The log stays close to the larger of `purge_bytes` and twice its
+//! live size.
+//!
+//! Two rules ensure that rewriting terminates. Live data is counted at its worst-case size on disk
+//! (see `segments.rs`). Data is rewritten in chunks small enough to waste little space at the end
+//! of a segment.
 
 use std::{
     path::{Path, PathBuf},
@@ -27,23 +32,24 @@ use crate::{
     writer::OpenSegment,
 };
 
-/// What a step of housekeeping came to.
+/// The result of one maintenance step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Maintenance {
-    /// Whether another step has something to do already now.
+    /// Whether more maintenance work is pending.
     pub more: bool,
-    /// Everything up to this ticket is durable: a step may have written what was waiting.
+    /// The latest durable ticket. It may have advanced, because a step can write pending batches.
     pub durable: Ticket,
 }
 
-/// Files that are ready to become segments: of the right size, with any content.
+/// The pool of spares: full-size files with arbitrary contents, ready to become segments.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     ready: Vec<PathBuf>,
-    /// One that is being filled with zeros, and how far it is.
+    /// The spare that is being zero-filled, and the number of bytes written so far.
     preparing: Option<(SegmentFile, u64)>,
     next_number: u64,
-    /// The disk was full: none is prepared until the next segment is needed.
+    /// Whether preallocation failed because the disk was full. It is not retried until the next
+    /// segment is opened.
     refused: bool,
 }
 
@@ -67,17 +73,20 @@ impl Spares {
     }
 }
 
-/// A group for less is hardly worth its frame.
+/// The minimum size of a rewrite step. A smaller write group would not justify its overhead.
 const REWRITE_BYTES_MIN: u64 = 16 << 10;
 
 impl RaftLogWriter {
-    /// Does a bounded step of housekeeping, of about `budget_bytes` of I/O: finishes a full segment, prepares the next
-    /// one, frees the oldest one or writes again what is still needed of it. To be called after a sync, when nothing
-    /// is waiting, and again soon while it says `more`.
+    /// Performs one maintenance step, using about `budget_bytes` of I/O. A step seals a full
+    /// segment, preallocates a spare, frees the oldest segment, or rewrites live data from the
+    /// oldest segment.
+    ///
+    /// Call this after a sync when no batches are pending, and call it again soon while `more` is
+    /// true.
     ///
     /// # Errors
-    /// `Failed`: as of [`sync`](RaftLogWriter::sync). A full disk is none: then no segment is prepared, and a footer
-    /// may be missing.
+    /// Returns `Failed` in the same cases as [`sync`](RaftLogWriter::sync). Running out of disk
+    /// space for a spare or a footer is not an error: the spare or footer is skipped.
     pub fn maintain(&mut self, budget_bytes: u64) -> Result<Maintenance> {
         self.shared.poison.check()?;
         let done = self.step(budget_bytes);
@@ -117,13 +126,13 @@ impl RaftLogWriter {
         (mostly_dead && self.is_too_large(&state)).then_some(Task::Rewrite)
     }
 
-    /// The oldest segment, if it is finished.
+    /// Returns the oldest segment if it is sealed.
     fn oldest_sealed<'a>(&self, state: &'a State) -> Option<&'a Segment> {
         let (_, front) = state.index.segments.front()?;
         (front.name < self.first_unfinished(state)).then_some(front)
     }
 
-    /// The name of the first segment that has no footer.
+    /// Returns the name of the first segment that is not sealed yet.
     fn first_unfinished(&self, state: &State) -> u64 {
         match self.full.front().or(self.open.as_ref()) {
             Some(segment) => segment.name,
@@ -140,7 +149,7 @@ impl RaftLogWriter {
             && self.oldest_sealed(state).is_some()
     }
 
-    /// Makes durable which segments count, before those that do not are freed.
+    /// Durably records the oldest live segment, so that all earlier segments can be freed.
     fn announce(&mut self) -> engine::Result<()> {
         {
             let mut state = self.shared.state();
@@ -157,7 +166,7 @@ impl RaftLogWriter {
         Ok(())
     }
 
-    /// Frees the oldest segment, which does not count any more.
+    /// Recycles or deletes the oldest segment, which must be obsolete.
     fn free(&mut self) -> engine::Result<()> {
         let freed = self.shared.state().index.segments.pop_front();
         let Some(Segment { capacity, file: Some(file), .. }) = freed else { return Ok(()) };
@@ -167,18 +176,19 @@ impl RaftLogWriter {
             && self.spares.ready.len() < options.spares_max
             && file.len()? == u64::from(capacity);
         let path = file.path.clone();
-        // Whoever reads from the file has a handle. It must not see the bytes of another segment.
+        // Do not recycle a file that a reader still has open, or the reader could see another
+        // segment's data.
         let unread = Arc::into_inner(file).is_some();
         if wanted && unread {
             let spare = self.spares.next_path(&shared);
             let renamed = shared.fs.rename(&path, &spare);
-            renamed.map_err(|error| io_error("rename of a segment", &path, error))?;
+            renamed.map_err(|error| io_error("recycling of a raft log segment", &path, error))?;
             self.spares.ready.push(spare);
         } else {
             remove(&shared, &path)?;
         }
-        // If a crash brings the old name back, the next start frees it once more; nothing is written to a spare before
-        // its next name is certain.
+        // No directory fsync is needed. If a crash restores the old name, recovery frees the file
+        // again. A recycled spare is not written to until its new segment name is durable.
         self.note_spares();
         Ok(())
     }
@@ -192,7 +202,7 @@ impl RaftLogWriter {
             && self.open.as_ref().is_some_and(half_full)
     }
 
-    /// Fills a spare with zeros, or goes on with it.
+    /// Zero-fills up to `budget_bytes` of a spare, creating the file if none is in progress.
     fn prepare(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let shared = self.shared.clone();
         let (file, done) = match self.spares.preparing.take() {
@@ -219,7 +229,7 @@ impl RaftLogWriter {
         self.shared.state().statistics.spares = self.spares.len();
     }
 
-    /// Writes again what is needed of the oldest segment.
+    /// Rewrites a chunk of the oldest segment's live data to the end of the log.
     fn rewrite(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let piece_max = u64::from(self.shared.options.segment_bytes) / 4;
         let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(piece_max), piece_max);
@@ -234,7 +244,7 @@ impl RaftLogWriter {
             let entries = entries.into_iter().map(|entry| read_entry(&file, region, entry));
             read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
         }
-        // Else it counts as a reader when the segment is freed.
+        // Drop this handle, or it would count as a reader and prevent recycling the segment.
         drop(file);
         let relocations: Vec<_> = {
             let mut state = self.shared.state();
@@ -250,21 +260,21 @@ impl RaftLogWriter {
     }
 }
 
-/// What there is to do, the most urgent first.
+/// A maintenance task. The variants are in priority order.
 enum Task {
-    /// Write a footer.
+    /// Writes the footer of a full segment.
     Finish,
-    /// Say durably that the oldest segment does not count.
+    /// Durably marks the oldest segment as obsolete.
     Announce,
-    /// Free it.
+    /// Recycles or deletes an obsolete segment.
     Free,
-    /// Fill a spare with zeros.
+    /// Zero-fills a spare.
     Prepare,
-    /// Empty the oldest segment.
+    /// Rewrites live data from the oldest segment.
     Rewrite,
 }
 
-/// The entries that regions need of a segment, region by region, of about `budget` bytes together.
+/// Selects about `budget` bytes of live entries from `segment` for rewriting, grouped by region.
 fn wanted(
     state: &State,
     ordinal: Ordinal,
@@ -311,5 +321,5 @@ fn read_entry(
 
 fn remove(shared: &Shared, path: &Path) -> engine::Result<()> {
     let removed = shared.fs.remove(path);
-    removed.map_err(|error| io_error("removal of a file of the raft log", path, error))
+    removed.map_err(|error| io_error("removal of a raft log file", path, error))
 }

@@ -1,21 +1,22 @@
-//! Settings, and what is told about a log.
+//! Raft log options and statistics.
 
-/// Settings of a raft log.
+/// The options for opening a Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Bytes of a segment, the unit in which the log is prepared, recycled and freed. A batch that does not fit gets a
-    /// segment of its own size.
+    /// The segment size in bytes. Segments are the unit of preallocation, recycling and deletion. A
+    /// larger batch gets its own oversized segment.
     pub segment_bytes: u32,
-    /// Most bytes of recent entries that are kept in memory, over all regions. What is not written yet is kept beside
-    /// this bound.
+    /// The entry cache size in bytes, shared by all regions. Unwritten entries stay cached even if
+    /// they exceed this limit.
     pub cache_bytes: usize,
-    /// Above so many bytes in segments the oldest one is emptied: its few live entries are written again, if at least
-    /// half of all bytes are dead.
+    /// The total segment size above which the oldest segment's live data is rewritten so that the
+    /// segment can be freed. This happens only if at least half of the log is garbage.
     pub purge_bytes: u64,
-    /// Most segments that are kept ready to be overwritten.
+    /// The maximum number of spare files kept for reuse as segments.
     pub spares_max: usize,
-    /// Without one of them a file grows: by so many bytes of zeros beyond what is written, or by less while it is small.
-    /// A sync of what lies within the file is cheaper than one that finds room.
+    /// How many bytes of zeros to write ahead when a segment does not start from a spare. Small
+    /// files grow in smaller steps. An fsync of an overwrite is cheaper than one that has to
+    /// allocate blocks.
     pub grow_bytes: u32,
 }
 
@@ -31,11 +32,13 @@ impl Default for Options {
     }
 }
 
-/// A small log has so many segments before the oldest is emptied, as a large one has.
+/// The number of segments that fit in `purge_bytes`. Scaled-down options keep the same ratio as the
+/// defaults.
 const SEGMENTS: u64 = 8;
 
 impl Options {
-    /// For a log on a disk of `capacity` bytes; 0: not known. It takes an eighth of a small disk, not all of it.
+    /// Returns options for a disk of `capacity` bytes, where 0 means unknown. On a small disk,
+    /// `purge_bytes` is reduced to an eighth of the capacity.
     pub fn on_disk(capacity: u64) -> Options {
         let most = Options::default();
         match capacity / 8 {
@@ -45,42 +48,42 @@ impl Options {
         }
     }
 
-    /// For a log whose files are in memory.
+    /// Returns options for a log on an in-memory file system.
     pub fn in_memory() -> Options {
         Options { spares_max: 0, grow_bytes: 0, ..Options::default().of(32 << 20) }
     }
 
-    /// The same with another `purge_bytes`, and segments that go with it.
+    /// Sets `purge_bytes` and scales the segment size to match.
     fn of(self, purge_bytes: u64) -> Options {
         let segment = (purge_bytes / SEGMENTS).clamp(1 << 20, u64::from(self.segment_bytes));
         Options { purge_bytes, segment_bytes: segment as u32, ..self }
     }
 }
 
-/// What a log did since it was opened, and what it holds.
+/// A log's activity counters since it was opened, and its current resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Entries appended.
+    /// The number of entries appended.
     pub entries: u64,
-    /// Groups written; each was one write and one sync.
+    /// The number of write groups written. Each took one write and one fsync.
     pub groups: u64,
-    /// Bytes of groups written, rewritten entries included.
+    /// The total size of the write groups written, including rewritten entries.
     pub written_bytes: u64,
-    /// Bytes of entries that were written again to free a segment.
+    /// The bytes of entries rewritten in order to free segments.
     pub rewritten_bytes: u64,
-    /// Zeros written to prepare segments.
+    /// The bytes of zeros written for preallocation.
     pub zeroed_bytes: u64,
-    /// Segments that were taken from the spares, instead of growing a new file.
+    /// The number of segments that reused a spare instead of creating a new file.
     pub spares_used: u64,
-    /// Segments that hold data.
+    /// The current number of segments.
     pub segments: u64,
-    /// Segments that are ready to be overwritten.
+    /// The current number of spare files.
     pub spares: u64,
-    /// Bytes of all these files once they are full.
+    /// The combined size of all segments and spares at full capacity, in bytes.
     pub disk_bytes: u64,
-    /// Bytes of recent entries in memory.
+    /// The current size of the entry cache, in bytes.
     pub cache_bytes: u64,
-    /// Entries that were read from files.
+    /// The number of entries read from disk because they were not cached.
     pub entries_read: u64,
 }
 
@@ -91,7 +94,7 @@ mod tests {
     #[test]
     fn a_log_is_small_where_there_is_little_room() {
         let sizes = |options: Options| (options.purge_bytes >> 20, options.segment_bytes >> 20);
-        assert_eq!(sizes(Options::on_disk(0)), (512, 64), "who does not say has room");
+        assert_eq!(sizes(Options::on_disk(0)), (512, 64), "unknown capacity should use the defaults");
         assert_eq!(sizes(Options::on_disk(4 << 30)), (512, 64));
         assert_eq!(sizes(Options::on_disk(1 << 30)), (128, 16));
         assert_eq!(sizes(Options::on_disk(32 << 20)), (4, 1));

@@ -1,7 +1,8 @@
-//! What is appended and not yet handed to the writer: groups, each with its place on disk.
+//! Write groups that have been appended but not yet taken by the writer.
 //!
-//! The place of an entry is fixed when it is appended, so that the index never has to be told later. That takes knowing
-//! the end of the open segment, and when the next one begins.
+//! An entry's disk location is assigned when it is appended, so the index needs no update after the
+//! write. To make that possible, this module tracks the end of the active segment and decides when
+//! a new segment starts.
 
 use types::Bytes;
 
@@ -12,26 +13,27 @@ use crate::{
     segments::{Ordinal, Segment, Segments},
 };
 
-/// Most bytes of one batch: offsets in a segment have four bytes, with a margin.
+/// The maximum size of one batch. It leaves a safe margin below the 32-bit limit on segment
+/// offsets.
 pub(crate) const BATCH_BYTES_MAX: u64 = 1 << 30;
 
-/// What becomes one write and one sync.
+/// A set of batches that is persisted with one write and one fsync.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) segment: Ordinal,
     pub(crate) segment_name: u64,
     pub(crate) capacity: u32,
-    /// Where its frame begins.
+    /// The file offset of the group's frame.
     pub(crate) offset: u32,
     pub(crate) number: u64,
-    /// Kinds and data of its entries.
+    /// The kind and payload of each entry.
     pub(crate) blob: Vec<(u8, Bytes)>,
     pub(crate) blob_len: u32,
     pub(crate) digest: Vec<u8>,
 }
 
 impl Group {
-    /// Where the next entry of the blob will lie.
+    /// Returns the file offset that the next entry added to the blob will have.
     pub(crate) fn next_offset(&self) -> u32 {
         self.offset + FRAME_BYTES as u32 + self.blob_len
     }
@@ -47,7 +49,7 @@ impl Group {
     }
 }
 
-/// Bytes of a group or of something that is added to one.
+/// The blob and digest sizes of a write group, or of data to be added to one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Size {
     pub(crate) blob: u64,
@@ -59,46 +61,46 @@ impl Size {
         Size { blob: self.blob + other.blob, digest: self.digest + other.digest }
     }
 
-    /// Bytes of a group of this size.
+    /// Returns the on-disk size of a write group with these contents.
     pub(crate) fn group(self) -> u64 {
         FRAME_BYTES as u64 + format::padded(self.blob + self.digest)
     }
 
-    /// Bytes of such a group in a footer.
+    /// Returns the size of the group's record in the footer.
     fn footer(self) -> u64 {
         FOOTER_GROUP_BYTES as u64 + self.digest
     }
 
-    /// Bytes of a segment that has nothing but such a group.
+    /// Returns the size of a segment that contains only this group and a footer.
     fn segment(self) -> u64 {
         self.group() + self.footer() + FRAME_BYTES as u64
     }
 }
 
-/// The end of the open segment.
+/// The append position in the active segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tail {
     pub(crate) segment: Ordinal,
     pub(crate) name: u64,
     pub(crate) capacity: u32,
-    /// Where the next group begins.
+    /// The file offset of the open write group, or of the next one if none is open.
     pub(crate) offset: u64,
-    /// Bytes of the footer, without its frame, for the groups before.
+    /// The footer body size needed for the write groups before `offset`.
     pub(crate) footer: u64,
 }
 
-/// The groups that wait, and where the next ones go.
+/// The pending write groups and the position for the next one.
 #[derive(Debug)]
 pub(crate) struct Pending {
     segment_bytes: u32,
-    /// `None`: the next group begins a segment.
+    /// The append position, or `None` if the next write group must start a segment.
     tail: Option<Tail>,
-    /// The number of the next group.
+    /// The sequence number of the next write group.
     next_number: u64,
     groups: Vec<Group>,
-    /// The last of the groups takes more.
+    /// Whether the last of `groups` still accepts more data.
     is_open: bool,
-    /// The last append.
+    /// The ticket of the most recently appended batch.
     pub(crate) ticket: Ticket,
 }
 
@@ -114,21 +116,22 @@ impl Pending {
         }
     }
 
-    /// Checks that something of this size can be appended at all.
+    /// Checks that a batch of this size is within [`BATCH_BYTES_MAX`].
     pub(crate) fn check(size: Size) -> Result<()> {
         let bytes = size.segment();
         if BATCH_BYTES_MAX < bytes {
-            return Err(Error::TooLarge { what: "a batch", bytes, limit: BATCH_BYTES_MAX });
+            return Err(Error::TooLarge { what: "batch", bytes, limit: BATCH_BYTES_MAX });
         }
         Ok(())
     }
 
-    /// The group that takes something of at most this size, which was checked.
+    /// Returns a write group with space for `size`, starting a new group or segment if necessary.
+    /// `size` must have passed [`Pending::check`].
     pub(crate) fn room(&mut self, size: Size, segments: &mut Segments) -> &mut Group {
         if !self.fits(size) {
             self.close();
             let capacity = u64::from(self.segment_bytes).max(size.segment());
-            let capacity = u32::try_from(capacity).expect("a batch has at most 1 GiB");
+            let capacity = u32::try_from(capacity).expect("segment capacity should fit in u32");
             let name = self.next_number;
             let segment =
                 segments.push(Segment { name, capacity, file: None, held: Default::default() });
@@ -136,7 +139,7 @@ impl Pending {
         }
         if !self.is_open {
             let Tail { segment, name, capacity, offset, .. } =
-                self.tail.expect("there is one that fits");
+                self.tail.expect("active segment should exist");
             self.groups.push(Group {
                 segment,
                 segment_name: name,
@@ -150,10 +153,10 @@ impl Pending {
             self.next_number += 1;
             self.is_open = true;
         }
-        self.groups.last_mut().expect("one was pushed")
+        self.groups.last_mut().expect("open write group should exist")
     }
 
-    /// Whether the open segment has room, also for its footer.
+    /// Returns whether the active segment has space for `size` more bytes and its footer.
     fn fits(&self, size: Size) -> bool {
         let Some(tail) = &self.tail else { return false };
         let group = self.open_size().unwrap_or_default().plus(size);
@@ -165,7 +168,7 @@ impl Pending {
         self.groups.last().filter(|_| self.is_open).map(Group::size)
     }
 
-    /// Nothing more goes into the last group.
+    /// Closes the open write group and advances the append position past it.
     fn close(&mut self) {
         if let (Some(size), Some(tail)) = (self.open_size(), &mut self.tail) {
             tail.offset += size.group();
@@ -174,7 +177,7 @@ impl Pending {
         self.is_open = false;
     }
 
-    /// The number of the next group, which names the segment if it begins one.
+    /// Returns the next write group's number, which is also the name of any segment that it starts.
     pub(crate) fn next_name(&self) -> u64 {
         self.next_number
     }
@@ -183,7 +186,7 @@ impl Pending {
         self.groups.is_empty()
     }
 
-    /// Takes everything, up to `ticket`.
+    /// Takes all pending write groups. They cover all batches up to `ticket`.
     pub(crate) fn take(&mut self) -> Vec<Group> {
         self.close();
         std::mem::take(&mut self.groups)

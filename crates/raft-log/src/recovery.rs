@@ -1,4 +1,4 @@
-//! Opening: what the files hold becomes an index, and all of it durable.
+//! Log recovery: rebuilds the index from the segment files and makes the recovered data durable.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -20,10 +20,10 @@ use crate::{
     writer::OpenSegment,
 };
 
-/// Smallest segments: room for a few small groups and a footer.
+/// The minimum segment size, which fits a few small write groups and a footer.
 const SEGMENT_BYTES_MIN: u32 = 1024;
 
-/// [`RaftLog::open`].
+/// Implements [`RaftLog::open`].
 pub(crate) fn open(
     fs: Arc<dyn Fs>,
     dir: &Path,
@@ -31,12 +31,12 @@ pub(crate) fn open(
 ) -> Result<(RaftLog, RaftLogWriter)> {
     check(options, dir)?;
     let created = fs.create_dir_all(dir);
-    created.map_err(|error| io_error("creation of the raft log's folder", dir, error))?;
+    created.map_err(|error| io_error("creation of the raft log directory", dir, error))?;
     let files = Files::list(&*fs, dir)?;
     let mut recovery = Recovery::new(&*fs, dir, &files)?;
     recovery.read_end()?;
     let regions = recovery.replay()?;
-    // Nothing has been touched so far. From here on the log is known to be whole.
+    // No file has been modified so far. The log has now passed validation, so it is safe to write.
     recovery.make_durable(options)?;
     recovery.remove_freed()?;
     let spares = keep_spares(&*fs, dir, &files, options)?;
@@ -52,15 +52,14 @@ fn check(options: &Options, dir: &Path) -> engine::Result<()> {
     let segment_bytes = options.segment_bytes;
     if segment_bytes < SEGMENT_BYTES_MIN || BATCH_BYTES_MAX < u64::from(segment_bytes) {
         let detail = format!(
-            "can't have a raft log with segments of {segment_bytes} bytes: choose {SEGMENT_BYTES_MIN} to \
-             {BATCH_BYTES_MAX}"
+            "cannot hold a raft log with segments of {segment_bytes} bytes: choose a size from {SEGMENT_BYTES_MIN} to {BATCH_BYTES_MAX}"
         );
         return Err(Error::Mismatch { path: dir.to_owned(), detail });
     }
     Ok(())
 }
 
-/// Our files in the folder, by number, in ascending order.
+/// The numbers of the segment and spare files in the log directory, in ascending order.
 #[derive(Debug, Default)]
 struct Files {
     segments: Vec<u64>,
@@ -71,7 +70,7 @@ impl Files {
     fn list(fs: &dyn Fs, dir: &Path) -> engine::Result<Files> {
         let paths = fs
             .list(dir)
-            .map_err(|error| io_error("listing of the raft log's folder", dir, error))?;
+            .map_err(|error| io_error("listing of the raft log directory", dir, error))?;
         let mut files = Files::default();
         for path in paths {
             match path.file_name().and_then(|name| name.to_str()).and_then(parse_file_name) {
@@ -84,22 +83,22 @@ impl Files {
     }
 }
 
-/// A segment on its way into the index.
+/// A segment file being recovered.
 struct Found {
     name: u64,
-    /// The name of the next one.
+    /// The name of the following segment, if any.
     next: Option<u64>,
     file: SegmentFile,
-    /// What it holds, if it was read already.
+    /// The segment's contents, if they have been read already.
     contents: Option<Contents>,
 }
 
 struct Recovery<'a> {
     fs: &'a dyn Fs,
     dir: &'a Path,
-    /// All segments, then those that count.
+    /// The segments, oldest first. After `read_end`, only live segments remain.
     segments: Vec<Found>,
-    /// Segments that do not count any more.
+    /// Obsolete segments that have not been deleted yet.
     freed: Vec<SegmentFile>,
 }
 
@@ -114,7 +113,8 @@ impl<'a> Recovery<'a> {
         Ok(Recovery { fs, dir, segments, freed: Vec::new() })
     }
 
-    /// Reads backwards up to the last group, which says where the log begins, and leaves out what lies before.
+    /// Searches the segments backwards for the last write group, which names the oldest live
+    /// segment. Moves all earlier segments to `freed`.
     fn read_end(&mut self) -> engine::Result<()> {
         let mut oldest = None;
         for found in self.segments.iter_mut().rev() {
@@ -128,13 +128,14 @@ impl<'a> Recovery<'a> {
         }
         let Some(first) = self.segments.first() else { return Ok(()) };
         let Some((oldest, offset, name)) = oldest else {
-            // Only the very first segment can have no group and none before it.
+            // No segment has a write group. That is only valid for a new log, which starts at
+            // segment 1.
             return if first.name == 1 { Ok(()) } else { Err(self.missing(1, first.name)) };
         };
         if name < oldest {
             let said_by = self.segments.iter().find(|found| found.name == name);
-            let file = &said_by.expect("it was read").file;
-            return Err(file.damaged(offset, format!("segment {oldest} can't be the oldest one")));
+            let file = &said_by.expect("segment should have been scanned").file;
+            return Err(file.damaged(offset, format!("oldest live segment {oldest} is newer than this segment")));
         }
         let counts = self.segments.partition_point(|found| found.name < oldest);
         self.freed = self.segments.drain(..counts).map(|found| found.file).collect();
@@ -146,7 +147,7 @@ impl<'a> Recovery<'a> {
     }
 
     fn missing(&self, from: u64, to: u64) -> Error {
-        let detail = format!("groups {from} to {} of the raft log are missing", to - 1);
+        let detail = format!("raft log write groups {from} to {} are missing", to - 1);
         Error::Corrupt { path: self.dir.to_owned(), detail }
     }
 
@@ -169,18 +170,22 @@ impl<'a> Recovery<'a> {
         }
         replay.finish().map_err(|detail| Error::Corrupt {
             path: self.dir.to_owned(),
-            detail: format!("the raft log is not whole: {detail}"),
+            detail: format!("raft log is incomplete: {detail}"),
         })
     }
 
-    /// What was found may lie in the machine's memory alone, if a process was killed or a sync failed before; and only
-    /// what is written anew is sure to be written. That concerns the last group, since the others have been followed.
+    /// Makes the recovered data durable and zeroes any torn write after it.
+    ///
+    /// After a process kill or a failed fsync, recovered data may exist only in the page cache.
+    /// Another fsync is not guaranteed to flush it, so it must be written again. Only the last
+    /// write group needs this, because every earlier group was fsynced before the next was written.
     fn make_durable(&self, options: &Options) -> engine::Result<()> {
         let Some(Found { file, contents: Some(contents), .. }) = self.segments.last() else {
-            // A new log. Its folder has to outlive a crash as its files will.
+            // The log is new. Fsync the parent directory so that the log directory survives a
+            // crash.
             let parent = self.dir.parent().unwrap_or(Path::new(""));
             let synced = self.fs.sync_dir(parent);
-            return synced.map_err(|error| io_error("sync of a folder", parent, error));
+            return synced.map_err(|error| io_error("fsync of the raft log's parent directory", parent, error));
         };
         let Contents { end, last, torn_bytes, .. } = contents;
         let mut at = last.map_or(*end, |last| last.offset);
@@ -200,8 +205,9 @@ impl<'a> Recovery<'a> {
         }
         let len = file.len()?;
         if len == *end || len < u64::from(options.segment_bytes) {
-            // The length of a file that grows may be forgotten as well. A longer one makes it certain; without room for
-            // that, the machine has to survive until the next group.
+            // The length of a growing file may not be durable either. Extend the file so that the
+            // fsync persists its length. If the disk is full, the length stays at risk until the
+            // next write group is synced.
             match file.write(&[0; ALIGNMENT as usize], len) {
                 Err(error) if is_full(&error) => {}
                 written => written?,
@@ -209,14 +215,14 @@ impl<'a> Recovery<'a> {
         }
         file.sync()?;
         let synced = self.fs.sync_dir(self.dir);
-        synced.map_err(|error| io_error("sync of the raft log's folder", self.dir, error))
+        synced.map_err(|error| io_error("fsync of the raft log directory", self.dir, error))
     }
 
-    /// Removes what a crash has kept from being freed.
+    /// Deletes obsolete segments that were left behind by a crash.
     fn remove_freed(&mut self) -> engine::Result<()> {
         for SegmentFile { path, .. } in self.freed.drain(..) {
             let removed = self.fs.remove(&path);
-            removed.map_err(|error| io_error("removal of a segment", &path, error))?;
+            removed.map_err(|error| io_error("removal of a raft log segment", &path, error))?;
         }
         Ok(())
     }
@@ -234,12 +240,13 @@ impl<'a> Recovery<'a> {
             let file = Arc::new(file);
             let mut capacity = len;
             if let (None, Some(contents)) = (next, &contents) {
-                // A group in a segment of its own size may have left no more room than for the footer.
+                // An oversized segment can exceed `segment_bytes`, so make sure that its capacity
+                // includes the footer.
                 let footer = (contents.groups.len() + format::FRAME_BYTES) as u64;
                 capacity = len.max(u64::from(options.segment_bytes)).max(contents.end + footer);
             }
             let capacity = u32::try_from(capacity)
-                .map_err(|_| file.damaged(0, format!("a segment can't have {len} bytes")))?;
+                .map_err(|_| file.damaged(0, format!("segment size of {len} bytes exceeds the maximum")))?;
             let held = Default::default();
             let ordinal = segments.push(Segment { name, capacity, file: Some(file.clone()), held });
             if let (None, Some(contents)) = (next, contents) {
@@ -262,7 +269,7 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Where the log goes on.
+/// The position at which appends resume after recovery.
 struct End {
     next_number: u64,
     tail: Option<Tail>,
@@ -270,7 +277,7 @@ struct End {
 }
 
 impl End {
-    /// Behind what this segment holds.
+    /// Returns the position just after the last write group of the given segment.
     fn new(
         segment: Ordinal,
         name: u64,
@@ -295,7 +302,7 @@ impl End {
     }
 }
 
-/// Spares of the right size; the others go.
+/// Keeps up to `spares_max` spare files of the configured size and deletes the rest.
 fn keep_spares(
     fs: &dyn Fs,
     dir: &Path,
@@ -310,11 +317,11 @@ fn keep_spares(
             ready.push(spare.path);
         } else {
             let removed = fs.remove(&spare.path);
-            removed.map_err(|error| io_error("removal of a spare", &spare.path, error))?;
+            removed.map_err(|error| io_error("removal of a raft log spare file", &spare.path, error))?;
         }
     }
     Ok(Spares::new(ready, files.spares.last().copied().unwrap_or(0)))
 }
 
-/// Bytes that are copied at once.
+/// The buffer size for rewriting or zeroing data during recovery.
 const COPY_BYTES: u64 = 1 << 20;

@@ -1,8 +1,9 @@
-//! What the operations of the remaining segments make of nothing.
+//! Rebuilds each region's index by replaying the digests of the live segments.
 //!
-//! Segments are freed oldest first. So what is left is an end of the sequence of all operations, and what of the freed
-//! part is still needed was written again, further behind. A log may thus begin in the middle and have holes, until
-//! the entries that were rewritten come and fill them; at the end there must be none.
+//! Segments are freed oldest first, so the live segments contain a suffix of all operations. Any
+//! live data from a freed segment was rewritten later in that suffix. During replay, a region's log
+//! can therefore start in the middle and have holes, which rewritten entries fill in later. No
+//! holes may remain at the end.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,35 +15,36 @@ use crate::{
     segments::{Location, Ordinal},
 };
 
-/// The operations so far.
+/// The state built from the operations replayed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     regions: BTreeMap<u64, Partial>,
 }
 
-/// A region of which not everything may be known yet.
+/// A partially replayed region, which may still have holes or lack a base.
 #[derive(Debug, Default)]
 struct Partial {
     base: Option<Base>,
-    /// The index of the first slot.
+    /// The log index of the first element of `slots`.
     first: u64,
     slots: VecDeque<Location>,
-    /// The value, and where it is recorded. Most values are overtaken by a later one, in the same memory.
+    /// The state value and the segment that contains it. Most values are superseded during replay,
+    /// so the buffer is reused.
     state: Option<(Vec<u8>, Ordinal)>,
 }
 
-/// A place in the log of which nothing is known yet.
+/// The placeholder for an entry whose location is not known yet.
 const HOLE: Location = Location { segment: Ordinal::MAX, offset: 0, len: 0, crc: 0, term: 0 };
 
-/// Most entries of a log that are missing in front of a known one: far more than a region ever has, and not so many
-/// that a mistake takes all memory.
+/// The largest gap allowed between replayed entries. It is far above any real log length, but keeps
+/// a bad index from exhausting memory.
 const HOLE_MAX: u64 = 1 << 28;
 
 impl Replay {
-    /// Applies the operations of a group in `segment`.
+    /// Replays the operations of a write group in `segment`.
     ///
     /// # Errors
-    /// A digest that nobody writes, in words.
+    /// Returns a description of the problem if the digest is invalid.
     pub(crate) fn apply(
         &mut self,
         segment: Ordinal,
@@ -54,8 +56,8 @@ impl Replay {
             let op = format::read_op(&mut reader).map_err(|error| error.to_string())?;
             self.apply_op(segment, &mut offset, op)?;
         }
-        // Else offsets above are not what they should be.
-        u32::try_from(offset).map_err(|_| "a group is longer than a segment can be")?;
+        // If the final offset overflows `u32`, the locations recorded above were truncated.
+        u32::try_from(offset).map_err(|_| "write group exceeds the maximum segment size")?;
         Ok(())
     }
 
@@ -108,10 +110,10 @@ impl Replay {
         self.regions.entry(region).or_default()
     }
 
-    /// The regions, all of which must be whole.
+    /// Finishes the replay and returns the regions.
     ///
     /// # Errors
-    /// What is missing, in words.
+    /// Returns a description of what is missing if any region is incomplete.
     pub(crate) fn finish(self) -> Result<BTreeMap<u64, Region>, String> {
         let finish = |(id, partial): (u64, Partial)| {
             let region = partial.finish().map_err(|detail| format!("region {id}: {detail}"))?;
@@ -131,14 +133,15 @@ impl Partial {
         self.slots.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
     }
 
-    /// Puts entries to their places, with holes between them and what is known if need be.
+    /// Stores entry locations starting at index `first`. Fills any gap to the known entries with
+    /// holes.
     fn insert(
         &mut self,
         first: u64,
         locations: impl ExactSizeIterator<Item = Location>,
     ) -> Result<(), String> {
         if self.base.is_some_and(|base| first <= base.index) {
-            return Err(format!("entry {first} is at or below the base"));
+            return Err(format!("entry {first} is at or below the base index"));
         }
         if self.slots.is_empty() {
             self.first = first;
@@ -149,7 +152,7 @@ impl Partial {
         }
         let last = first + locations.len() as u64;
         if HOLE_MAX < self.first.saturating_sub(first).max(last.saturating_sub(self.end())) {
-            return Err(format!("entry {first} is too far from the others"));
+            return Err(format!("entry {first} is too far from the known entries"));
         }
         while first < self.first {
             self.slots.push_front(HOLE);
@@ -167,7 +170,7 @@ impl Partial {
 
     fn compact(&mut self, base: Base) -> Result<(), String> {
         if self.base.is_some_and(|old| base.index < old.index) {
-            return Err(format!("the base goes back to {}", base.index));
+            return Err(format!("base index regressed to {}", base.index));
         }
         let dropped = (base.index + 1).saturating_sub(self.first).min(self.slots.len() as u64);
         self.slots.drain(..dropped as usize);
@@ -177,7 +180,7 @@ impl Partial {
     }
 
     fn finish(self) -> Result<Region, String> {
-        let base = self.base.ok_or("the beginning of its log is missing")?;
+        let base = self.base.ok_or("base record is missing")?;
         if !self.slots.is_empty() && self.first != base.index + 1 {
             return Err(format!("entries {} to {} are missing", base.index + 1, self.first - 1));
         }
@@ -199,7 +202,7 @@ mod tests {
         format::put_entries(out, origin, 1, first, 3, sizes.into_iter());
     }
 
-    /// Writes the digest of a group.
+    /// A function that encodes a write group's digest.
     type Write<'a> = &'a dyn Fn(&mut Vec<u8>);
 
     fn replay(groups: &[Write<'_>]) -> Result<BTreeMap<u64, Region>, String> {
@@ -228,7 +231,7 @@ mod tests {
         let region = &regions[&1];
         assert_eq!(region.base, Base { index: 11, term: 3, segment: 3 });
         assert_eq!(segments(region), [1, 2]);
-        assert_eq!(region.entries[0].offset, 100 + 48 + 8, "the second of its group");
+        assert_eq!(region.entries[0].offset, 100 + 48 + 8, "entry 12 should be the second entry of its write group");
     }
 
     #[test]
@@ -249,7 +252,7 @@ mod tests {
         let missing = |groups: &[Write<'_>]| replay(groups).unwrap_err();
         assert_eq!(
             missing(&[&|out| entries(Origin::New, 7, 2, out)]),
-            "region 1: the beginning of its log is missing"
+            "region 1: base record is missing"
         );
         assert_eq!(
             missing(&[&|out| format::put_reset(out, 1, 3, 1), &|out| {
@@ -268,19 +271,19 @@ mod tests {
             missing(&[&|out| format::put_reset(out, 1, 5, 0), &|out| {
                 entries(Origin::Rewritten, 5, 1, out);
             }]),
-            "entry 5 is at or below the base"
+            "entry 5 is at or below the base index"
         );
         assert_eq!(
             missing(&[&|out| format::put_base(out, 1, 5, 0), &|out| {
                 format::put_base(out, 1, 4, 0);
             }]),
-            "the base goes back to 4"
+            "base index regressed to 4"
         );
         assert_eq!(
             missing(&[&|out| entries(Origin::New, 1, 1, out), &|out| {
                 entries(Origin::New, u64::MAX / 2, 1, out);
             }]),
-            format!("entry {} is too far from the others", u64::MAX / 2)
+            format!("entry {} is too far from the known entries", u64::MAX / 2)
         );
     }
 

@@ -1,8 +1,9 @@
-//! Reads what a segment holds: from its footer, else group by group.
+//! Reads a segment's write groups, from the footer if possible and otherwise by scanning the file.
 //!
-//! A group is written after the sync of the one before has returned. So anything whole behind a bad group proves that
-//! the bad one was durable, and is damaged; and so does a segment that begins with a later number. A bad group without
-//! such a witness was torn by a crash.
+//! A write group is written only after the previous one has been fsynced. A valid frame after an
+//! invalid group therefore proves that the invalid group was once durable and is now corrupt. A
+//! following segment that starts with a later group number proves the same. Without such evidence,
+//! the invalid group is treated as a torn write.
 
 use engine::{Error, Result};
 use types::codec::{DecodeError, Reader};
@@ -14,29 +15,30 @@ use crate::{
     segments::SegmentFile,
 };
 
-/// What a segment holds.
+/// The write groups found in a segment.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    /// Its groups, as a footer has them.
+    /// The offset and digest of each write group, in footer encoding.
     pub(crate) groups: Vec<u8>,
-    /// Where they end.
+    /// The file offset just past the last valid write group.
     pub(crate) end: u64,
     pub(crate) last: Option<LastGroup>,
-    /// Bytes behind the end that must not be taken for a group once more.
+    /// The length of a torn write after `end`. Recovery zeroes it so that it can never be read as a
+    /// valid group.
     pub(crate) torn_bytes: u64,
 }
 
-/// The last group of a segment.
+/// Metadata of a segment's last write group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LastGroup {
     pub(crate) number: u64,
     pub(crate) offset: u64,
-    /// The oldest segment that counted then.
+    /// The oldest live segment at the time the group was written.
     pub(crate) oldest: u64,
 }
 
 impl Contents {
-    /// The groups, in order.
+    /// Returns an iterator over the write groups, in order.
     pub(crate) fn groups(&self) -> impl Iterator<Item = Result<FooterGroup<'_>, DecodeError>> {
         let mut reader = Reader::new(&self.groups);
         std::iter::from_fn(move || {
@@ -45,24 +47,26 @@ impl Contents {
     }
 }
 
-/// Reads the segment that is called `name`. `next` is the name of the one behind it, if there is one.
+/// Reads segment `name`. `next` is the name of the following segment, if there is one.
 ///
 /// # Errors
-/// I/O, damage, a newer format.
+/// Fails on an I/O error, corruption or a newer format version.
 pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<Contents> {
     let len = file.len()?;
     if u64::from(u32::MAX) < len {
-        return Err(file.damaged(0, format!("a segment can't have {len} bytes")));
+        return Err(file.damaged(0, format!("segment size of {len} bytes exceeds the maximum")));
     }
     let footer = footer_frame(file, name, len)?;
     let Some(next) = next else {
-        // A footer is written once the next segment has its name for certain.
+        // A footer is written only after the next segment's file name is durable, so the last
+        // segment cannot have one.
         return match footer {
-            Some(_) => Err(file.damaged(len, "the segment behind this one is missing")),
+            Some(_) => Err(file.damaged(len, "segment is sealed, but the next segment is missing")),
             None => Scan::new(file, name, len).run(None),
         };
     };
-    // Whoever comes behind knows which group was the last one here.
+    // The next segment is named after its first write group, so this segment must end with the
+    // preceding number.
     let last = next - 1;
     if let Some(frame) = footer
         && frame.number == last
@@ -73,7 +77,7 @@ pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<C
     Scan::new(file, name, len).run(Some(last))
 }
 
-/// The frame at the end of a file that has a footer.
+/// Returns the footer frame at the end of the file, if there is a valid one.
 fn footer_frame(file: &SegmentFile, name: u64, len: u64) -> Result<Option<Frame>> {
     let Some(at) = len.checked_sub(FRAME_BYTES as u64) else { return Ok(None) };
     let mut bytes = [0; FRAME_BYTES];
@@ -87,7 +91,8 @@ fn footer_frame(file: &SegmentFile, name: u64, len: u64) -> Result<Option<Frame>
     Ok(Some(frame).filter(|_| fits))
 }
 
-/// The footer; `None` if it is not what its frame says: a crash may have torn it, and the groups are there.
+/// Reads the footer body. Returns `None` on a checksum mismatch, because a crash can tear a footer
+/// and the caller can scan the write groups instead.
 fn read_footer(file: &SegmentFile, len: u64, frame: &Frame) -> Result<Option<Contents>> {
     let mut groups = vec![0; frame.digest_len as usize];
     file.read(&mut groups, len - FRAME_BYTES as u64 - u64::from(frame.digest_len))?;
@@ -118,10 +123,10 @@ fn check_version(file: &SegmentFile, frame: &Frame) -> Result<()> {
     Ok(())
 }
 
-/// Bytes of a file that are in memory at once.
+/// The size of the read buffer used to scan a segment.
 const WINDOW_BYTES: u64 = 256 << 10;
 
-/// Goes through a segment group by group.
+/// A sequential scan over a segment's write groups.
 struct Scan<'a> {
     file: &'a SegmentFile,
     name: u64,
@@ -130,10 +135,11 @@ struct Scan<'a> {
     window_start: u64,
 }
 
-/// What lies where a group is expected.
+/// The result of reading at an offset where a write group is expected.
 enum Found {
     Group(Frame, Vec<u8>),
-    /// Something else, and why it is no group. With the bytes that it claims to have.
+    /// No valid group was found. Contains the reason and the length claimed by the frame, or 0 if
+    /// there is no frame.
     Bad(&'static str, u64),
 }
 
@@ -142,7 +148,7 @@ impl<'a> Scan<'a> {
         Scan { file, name, len, window: Vec::new(), window_start: 0 }
     }
 
-    /// Reads all groups. `last_number` is that of the last one, if somebody knows.
+    /// Scans all write groups. `last_number` is the expected number of the last group, if known.
     fn run(mut self, last_number: Option<u64>) -> Result<Contents> {
         let mut contents = Contents::default();
         let mut number = self.name;
@@ -161,12 +167,12 @@ impl<'a> Scan<'a> {
         match last_number {
             Some(last) if last + 1 == number => {}
             Some(last) => {
-                let detail = format!("{why}, and groups up to {last} were durable here");
+                let detail = format!("{why}, but this segment should end with durable write group {last}");
                 return Err(self.file.damaged(contents.end, detail));
             }
             None => {
                 if let Some(witness) = self.group_behind(contents.end + claimed.max(ALIGNMENT))? {
-                    let detail = format!("{why}, and a later group lies at offset {witness}");
+                    let detail = format!("{why}, but a later write group exists at offset {witness}");
                     return Err(self.file.damaged(contents.end, detail));
                 }
                 contents.torn_bytes = self.torn_bytes(contents.end, claimed)?;
@@ -177,16 +183,16 @@ impl<'a> Scan<'a> {
 
     fn group(&mut self, offset: u64, number: u64) -> Result<Found> {
         let Some(frame) = self.frame(offset)? else {
-            return Ok(Found::Bad("no frame of a group", 0));
+            return Ok(Found::Bad("no valid write group header", 0));
         };
         let end = offset + FRAME_BYTES as u64 + frame.body_len();
         if frame.number != number {
             let found = frame.number;
-            let detail = format!("group {found} lies where group {number} is expected");
+            let detail = format!("found write group {found}, expected write group {number}");
             return Err(self.file.damaged(offset, detail));
         }
         if self.len < end {
-            return Ok(Found::Bad("the group is longer than the file", end - offset));
+            return Ok(Found::Bad("write group extends past the end of the file", end - offset));
         }
         let mut crc = frame.body_seed();
         let mut digest = Vec::new();
@@ -196,19 +202,19 @@ impl<'a> Scan<'a> {
         while at < end {
             let bytes = self.bytes(at, end - at)?;
             crc = crc32c::crc32c_append(crc, bytes);
-            // The part of the digest that lies in this window.
+            // Copy the part of the digest that overlaps this chunk.
             let within = |place: u64| place.clamp(at, at + bytes.len() as u64) - at;
             let part = within(digest_start) as usize..within(digest_end) as usize;
             digest.extend_from_slice(&bytes[part]);
             at += bytes.len() as u64;
         }
         if crc != frame.body_crc {
-            return Ok(Found::Bad("the group does not match its checksum", end - offset));
+            return Ok(Found::Bad("write group checksum mismatch", end - offset));
         }
         Ok(Found::Group(frame, digest))
     }
 
-    /// The frame of a group of this segment that lies at `offset`.
+    /// Returns the write group frame at `offset`, if it is valid for this segment and offset.
     fn frame(&mut self, offset: u64) -> Result<Option<Frame>> {
         if self.len < offset + FRAME_BYTES as u64 {
             return Ok(None);
@@ -226,7 +232,7 @@ impl<'a> Scan<'a> {
         Ok(frame)
     }
 
-    /// Where a group of this segment begins at or behind `from`.
+    /// Returns the offset of the first valid write group frame at or after `from`.
     fn group_behind(&mut self, from: u64) -> Result<Option<u64>> {
         let mut at = from;
         while at + FRAME_BYTES as u64 <= self.len {
@@ -246,7 +252,8 @@ impl<'a> Scan<'a> {
         Ok(None)
     }
 
-    /// How many bytes behind `end` to overwrite, so that what is cut off here is never found again.
+    /// Returns how many bytes after `end` must be zeroed so that a torn write is never recovered
+    /// later.
     fn torn_bytes(&mut self, end: u64, claimed: u64) -> Result<u64> {
         let bytes = claimed.max(FRAME_BYTES as u64).min(self.len - end);
         let mut at = end;
@@ -260,13 +267,15 @@ impl<'a> Scan<'a> {
         Ok(0)
     }
 
-    /// Bytes from `offset` on, as many as are in memory; those of a frame at least, which lie in the file.
+    /// Returns all buffered bytes from `offset` onwards, at least one frame's worth. The file must
+    /// be long enough for that frame.
     fn window_from(&mut self, offset: u64) -> Result<&[u8]> {
         self.bytes(offset, FRAME_BYTES as u64)?;
         Ok(&self.window[(offset - self.window_start) as usize..])
     }
 
-    /// Bytes from `offset` on: `wanted`, or as many as a window has if that is fewer. They lie in the file.
+    /// Returns `wanted` bytes at `offset`, capped at [`WINDOW_BYTES`]. The range must be within the
+    /// file.
     fn bytes(&mut self, offset: u64, wanted: u64) -> Result<&[u8]> {
         let wanted = wanted.min(WINDOW_BYTES);
         let window_end = self.window_start + self.window.len() as u64;

@@ -1,7 +1,8 @@
-//! The segments of the log, oldest first, and what in each of them is still needed.
+//! The list of segments, oldest first, with accounting of the live data in each.
 //!
-//! In memory a segment goes by its *ordinal*, which is small and counts up since the log was opened; on disk by the
-//! number of its first group. A segment of which nothing is needed may be freed once it is the oldest one.
+//! On disk, a segment is identified by its *name*, the number of its first write group. In memory,
+//! it is identified by its *ordinal*, a small counter that restarts each time the log is opened. A
+//! segment without live data can be freed once it is the oldest.
 
 use std::{
     collections::VecDeque,
@@ -15,38 +16,42 @@ use engine::{Error, is_disk_full};
 use runtime::{File, Fs};
 use rustc_hash::FxHashMap;
 
-/// Number of a segment since the log was opened.
+/// A segment's sequence number, counted from when the log was opened.
 pub(crate) type Ordinal = u32;
 
-/// Where an entry lies: 24 bytes for each entry of the log.
+/// The disk location of an entry. The index keeps one of these 24-byte values for every entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) segment: Ordinal,
-    /// Where its kind lies; its data follow.
+    /// The file offset of the entry's kind byte, which the payload follows.
     pub(crate) offset: u32,
-    /// Bytes of its data.
+    /// The payload length in bytes.
     pub(crate) len: u32,
     pub(crate) crc: u32,
     pub(crate) term: u64,
 }
 
 impl Location {
-    /// What the entry takes on disk at most, in company: its data, and its places in a digest and a footer.
+    /// Returns an upper bound on the entry's disk usage, assuming that it shares a write group with
+    /// others. This covers its payload and its digest and footer records.
     pub(crate) fn cost(&self) -> u64 {
         u64::from(self.len) + ENTRY_COST
     }
 }
 
-/// 1 byte in the blob, 37 each in digest and footer, and a share of its group's frame.
+/// The worst-case disk overhead per entry: 1 byte in the blob, 37 each in the digest and the
+/// footer, and a share of the write group's frame.
 const ENTRY_COST: u64 = 96;
 
-/// What a base takes on disk at most, in company; and a state beside itself.
+/// The worst-case disk usage of a base record, or of a state record excluding its value, assuming a
+/// shared write group.
 pub(crate) const RECORD_COST: u64 = 96;
 
-/// Zeros are written in pieces of this size.
+/// The buffer used to write zeros, one chunk at a time.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
-/// The file of a segment. Who reads from it keeps it: a file that is freed meanwhile is not given to the next segment.
+/// An open segment file. Readers hold an `Arc` to it, and a file that still has readers is deleted
+/// rather than recycled.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
@@ -54,11 +59,11 @@ pub(crate) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Opens the file, which is created if it is missing.
+    /// Opens the file, creating it if it does not exist.
     pub(crate) fn open(fs: &dyn Fs, path: PathBuf) -> engine::Result<SegmentFile> {
         match fs.open(&path) {
             Ok(file) => Ok(SegmentFile { path, file }),
-            Err(error) => Err(io_error("opening of the raft log", &path, error)),
+            Err(error) => Err(io_error("opening of a raft log file", &path, error)),
         }
     }
 
@@ -72,7 +77,7 @@ impl SegmentFile {
         written.map_err(|error| io_error("write of the raft log", &self.path, error))
     }
 
-    /// Writes zeros from `start` to before `end`.
+    /// Fills the byte range `start..end` with zeros.
     pub(crate) fn write_zeros(&self, start: u64, end: u64) -> engine::Result<()> {
         let mut at = start;
         while at < end {
@@ -85,12 +90,12 @@ impl SegmentFile {
 
     pub(crate) fn sync(&self) -> engine::Result<()> {
         let synced = self.file.sync();
-        synced.map_err(|error| io_error("sync of the raft log", &self.path, error))
+        synced.map_err(|error| io_error("fsync of the raft log", &self.path, error))
     }
 
     pub(crate) fn len(&self) -> engine::Result<u64> {
         let len = self.file.len();
-        len.map_err(|error| io_error("read of the raft log", &self.path, error))
+        len.map_err(|error| io_error("stat of a raft log file", &self.path, error))
     }
 
     pub(crate) fn damaged(&self, offset: u64, detail: impl Display) -> Error {
@@ -102,35 +107,35 @@ pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) 
     Error::Io { operation, path: path.to_owned(), source: Arc::new(source) }
 }
 
-/// Whether the disk was full. That harms nobody if nothing depends on the write.
+/// Returns whether `error` means that the disk is full. Callers ignore that for optional writes.
 pub(crate) fn is_full(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if is_disk_full(source))
 }
 
-/// One segment.
+/// The in-memory metadata of a segment.
 #[derive(Debug)]
 pub(crate) struct Segment {
-    /// The number of its first group.
+    /// The number of the segment's first write group.
     pub(crate) name: u64,
-    /// Where its footer ends, at the latest.
+    /// The maximum file size, including the footer.
     pub(crate) capacity: u32,
-    /// `None` until its first group is written.
+    /// The open file, or `None` until the first write group is written.
     pub(crate) file: Option<Arc<SegmentFile>>,
-    /// What is still needed of it, by region.
+    /// The live data in this segment, keyed by region id.
     pub(crate) held: FxHashMap<u64, Held>,
 }
 
-/// What a region needs of a segment.
+/// One region's live data in a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) entries: u64,
-    /// The base or the state, or both.
+    /// The number of live base and state records, at most one of each.
     pub(crate) records: u64,
-    /// What they take at most.
+    /// The worst-case disk usage of the live entries and records.
     pub(crate) bytes: u64,
 }
 
-/// All segments that count.
+/// All segments that have not been freed, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Segments {
     first: Ordinal,
@@ -159,20 +164,20 @@ impl Segments {
         (ordinal - self.first) as usize
     }
 
-    /// The oldest segment.
+    /// Returns the oldest segment.
     pub(crate) fn front(&self) -> Option<(Ordinal, &Segment)> {
         self.list.front().map(|segment| (self.first, segment))
     }
 
-    /// All of them, oldest first.
+    /// Returns an iterator over the segments, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Segment> {
         self.list.iter()
     }
 
-    /// Takes the oldest segment out. Nothing is needed of it.
+    /// Removes and returns the oldest segment, which must have no live data.
     pub(crate) fn pop_front(&mut self) -> Option<Segment> {
         let segment = self.list.pop_front()?;
-        assert!(segment.held.is_empty(), "segment {} is still needed", segment.name);
+        assert!(segment.held.is_empty(), "segment {} still has live data", segment.name);
         self.first += 1;
         self.capacity -= u64::from(segment.capacity);
         Some(segment)
@@ -182,17 +187,17 @@ impl Segments {
         self.list.len()
     }
 
-    /// Bytes of all segments once they are full.
+    /// Returns the combined size of all segments at full capacity.
     pub(crate) fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    /// Bytes that are still needed, about.
+    /// Returns an upper estimate of the live bytes in all segments.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
-    /// The region needs these entries.
+    /// Marks the entries at `locations` as live data of `region`.
     pub(crate) fn hold_entries(&mut self, region: u64, locations: impl Iterator<Item = Location>) {
         for_each_run(locations, |run| {
             let held = self.get_mut(run.segment).held.entry(region).or_default();
@@ -202,7 +207,7 @@ impl Segments {
         });
     }
 
-    /// The region does not need these entries any more.
+    /// Marks the entries at `locations` as garbage.
     pub(crate) fn release_entries(
         &mut self,
         region: u64,
@@ -213,7 +218,7 @@ impl Segments {
         });
     }
 
-    /// The region needs a base or a state of `bytes`.
+    /// Marks a base or state record of size `bytes` as live data of `region`.
     pub(crate) fn hold_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
         let held = self.get_mut(segment).held.entry(region).or_default();
         held.records += 1;
@@ -221,7 +226,7 @@ impl Segments {
         self.live_bytes += bytes;
     }
 
-    /// The region does not need it any more.
+    /// Marks a base or state record of size `bytes` as garbage.
     pub(crate) fn release_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
         self.release(region, segment, Held { entries: 0, records: 1, bytes });
     }
@@ -229,7 +234,7 @@ impl Segments {
     fn release(&mut self, region: u64, segment: Ordinal, released: Held) {
         self.live_bytes -= released.bytes;
         let segment = self.get_mut(segment);
-        let held = segment.held.get_mut(&region).expect("what is released was held");
+        let held = segment.held.get_mut(&region).expect("released data should have been live");
         held.entries -= released.entries;
         held.records -= released.records;
         held.bytes -= released.bytes;
@@ -239,7 +244,8 @@ impl Segments {
     }
 }
 
-/// Neighbours in a log that lie in the same segment, as most do: one look-up serves all of them.
+/// Consecutive entries in the same segment. Most neighbouring entries share a segment, so this
+/// saves a map lookup per entry.
 struct Run {
     segment: Ordinal,
     entries: u64,

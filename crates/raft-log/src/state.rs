@@ -1,4 +1,5 @@
-//! The state behind the log's mutex: index, pending groups, tickets. What is called here costs no I/O.
+//! The state protected by the log's mutex: the index, the pending write groups and the tickets.
+//! Nothing in this module does I/O.
 
 use std::{collections::BTreeMap, iter::Peekable};
 
@@ -13,26 +14,26 @@ use crate::{
     segments::{Location, Ordinal},
 };
 
-/// Everything that is shared by readers, appenders and the writer.
+/// The mutable state shared by readers, appenders and the writer.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) pending: Pending,
-    /// Everything up to this ticket is durable.
+    /// The latest durable ticket.
     pub(crate) durable: Ticket,
-    /// The name of the oldest segment that counts, as the next group will say it.
+    /// The name of the oldest live segment, to be recorded by the next write.
     pub(crate) oldest: u64,
     pub(crate) statistics: Statistics,
 }
 
-/// A batch with the checksums of its entries, in order.
+/// A batch with the precomputed checksums of its entries, in order.
 pub(crate) struct Prepared {
     pub(crate) operations: Vec<Operation>,
     pub(crate) crcs: Vec<u32>,
 }
 
 impl Prepared {
-    /// Computes the checksums; outside of the lock.
+    /// Computes the entry checksums. Called before taking the lock.
     pub(crate) fn new(operations: Vec<Operation>) -> Prepared {
         let mut crcs = Vec::new();
         for operation in &operations {
@@ -47,7 +48,7 @@ impl Prepared {
 }
 
 impl State {
-    /// Appends a batch, or refuses it and changes nothing.
+    /// Appends a batch. If the batch is invalid, returns an error and changes nothing.
     pub(crate) fn append(&mut self, batch: Prepared) -> Result<Ticket> {
         self.check(&batch.operations)?;
         let size = size(&batch.operations);
@@ -87,9 +88,9 @@ impl State {
         Ok(ticket)
     }
 
-    /// Plays the operations on the bounds alone.
+    /// Validates the operations by simulating their effect on each region's bounds.
     fn check(&self, operations: &[Operation]) -> Result<()> {
-        // Base and last index of the regions that the batch has mentioned.
+        // The simulated base index and last index of each region in the batch.
         let mut changed: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for operation in operations {
             let region = operation.region();
@@ -113,12 +114,12 @@ impl State {
                             return Err(Error::Gap { region, index: *index, next_index });
                         }
                         next_index += 1;
-                        check_len("an entry", data.len(), BATCH_BYTES_MAX)?;
+                        check_len("entry", data.len(), BATCH_BYTES_MAX)?;
                     }
                     *last_index = next_index - 1;
                 }
                 Operation::PutState { state, .. } => {
-                    check_len("a state", state.len(), STATE_BYTES_MAX as u64)?;
+                    check_len("state", state.len(), STATE_BYTES_MAX as u64)?;
                 }
                 Operation::CompactTo { index, .. } => {
                     if *last_index < *index {
@@ -137,9 +138,11 @@ impl State {
         Ok(())
     }
 
-    /// Writes again what is read of entries that have to leave their segment, if they still lie there, and the records
-    /// of `region` in that segment. Gives where the entries lie as soon as the group is durable; until then they are
-    /// read where they were.
+    /// Queues a rewrite of `region`'s live data in `segment`. This covers those of `entries` that
+    /// have not changed since they were read, and any base or state record in that segment.
+    ///
+    /// Returns the entries' new locations. The caller applies them once the write group is durable.
+    /// Until then, reads use the old locations.
     pub(crate) fn rewrite(
         &mut self,
         segment: Ordinal,
@@ -158,7 +161,7 @@ impl State {
         size.digest += state.as_ref().map_or(0, |state| state_bytes(&state.value));
         for entry in &still_there {
             size.blob += entry_bytes(&entry.data);
-            // At worst each has a term of its own.
+            // In the worst case, each entry has a different term and needs its own operation.
             size.digest += (format::ENTRIES_BYTES + format::ENTRY_DIGEST_BYTES) as u64;
         }
         let State { index, pending, statistics, .. } = self;
@@ -191,7 +194,7 @@ impl State {
     }
 }
 
-/// An entry that has to leave its segment.
+/// A live entry that was read from a segment in order to be rewritten.
 #[derive(Debug)]
 pub(crate) struct Rewrite {
     pub(crate) index: u64,
@@ -200,7 +203,7 @@ pub(crate) struct Rewrite {
     pub(crate) data: Bytes,
 }
 
-/// An entry that lies elsewhere once a group is durable.
+/// An index update for a rewritten entry, to be applied once its write group is durable.
 #[derive(Debug)]
 pub(crate) struct Relocation {
     pub(crate) region: u64,
@@ -209,7 +212,7 @@ pub(crate) struct Relocation {
     pub(crate) new: Location,
 }
 
-/// The entries in front that have consecutive indexes and the same term.
+/// Takes the next run of entries that have consecutive indexes and the same term.
 fn next_run(rest: &mut Peekable<std::vec::IntoIter<Rewrite>>) -> Option<Vec<Rewrite>> {
     let mut run = vec![rest.next()?];
     let term = run[0].location.term;
@@ -221,7 +224,7 @@ fn next_run(rest: &mut Peekable<std::vec::IntoIter<Rewrite>>) -> Option<Vec<Rewr
     Some(run)
 }
 
-/// Creates the region if it is new, and says so in the digest.
+/// Creates the region if it does not exist, and records its initial base in the digest.
 fn touch(index: &mut Index, group: &mut Group, region: u64) {
     if index.touch(region, group.segment) == Created::Yes {
         format::put_reset(&mut group.digest, region, 0, 0);
@@ -242,7 +245,7 @@ fn append(
         .zip(crcs)
         .map(|(entry, crc)| EntryDigest { len: entry.data.len() as u32, crc })
         .collect();
-    // The digest has one operation for each term: the later ones continue the first.
+    // An entries operation has a single term, so emit one operation per term.
     for run in entries.chunk_by(|a, b| a.term == b.term) {
         let start = (run[0].index - first) as usize;
         let sizes = digests[start..start + run.len()].iter().copied();
@@ -263,7 +266,7 @@ fn compact(index: &mut Index, group: &mut Group, region: u64, to: u64) {
     let Some(known) = index.regions.get(&region).filter(|known| known.base.index < to) else {
         return;
     };
-    let term = known.location(to).expect("the batch was checked").term;
+    let term = known.location(to).expect("compaction index should have been validated").term;
     format::put_base(&mut group.digest, region, to, term);
     index.compact(region, Base { index: to, term, segment: group.segment });
 }
@@ -281,11 +284,11 @@ fn state_bytes(state: &Bytes) -> u64 {
     (format::STATE_BYTES + state.len()) as u64
 }
 
-/// The most that the operations take.
+/// Returns an upper bound on the encoded size of `operations`.
 fn size(operations: &[Operation]) -> Size {
     let mut size = Size::default();
     for operation in operations {
-        // The region may be new.
+        // Reserve space for an initial base record, in case the region is new.
         size.digest += format::BASE_BYTES as u64;
         size.digest += match operation {
             Operation::Append { entries, .. } => {

@@ -1,4 +1,4 @@
-//! The log as its one writer sees it: groups become durable, segment after segment.
+//! The log writer, which persists write groups and rotates segments.
 
 use std::{collections::VecDeque, fmt, sync::Arc};
 
@@ -11,44 +11,47 @@ use crate::{
     segments::{Ordinal, SegmentFile, io_error, is_full},
 };
 
-/// What makes the log durable and keeps its house. There is one, and it is owned: by the thread of the log, or by
-/// whoever has the duty to commit.
+/// Persists appended batches and performs log maintenance. Each log has exactly one writer, owned
+/// by the log thread or by whichever thread is responsible for committing.
 pub struct RaftLogWriter {
     pub(crate) shared: Arc<Shared>,
-    /// The segment that is written to.
+    /// The active segment.
     pub(crate) open: Option<OpenSegment>,
-    /// Full segments that have no footer yet.
+    /// Full segments that have not been sealed with a footer yet.
     pub(crate) full: VecDeque<OpenSegment>,
     pub(crate) spares: Spares,
-    /// The oldest segment that counts, as the last durable group says it.
+    /// The oldest live segment, as recorded in the last durable write group.
     pub(crate) durable_oldest: u64,
     buffer: Vec<u8>,
 }
 
-/// A segment without a footer.
+/// A segment that has not been sealed with a footer yet.
 #[derive(Debug)]
 pub(crate) struct OpenSegment {
     pub(crate) ordinal: Ordinal,
     pub(crate) name: u64,
     pub(crate) capacity: u32,
     pub(crate) file: Arc<SegmentFile>,
-    /// Where the groups end.
+    /// The file offset just past the last write group.
     pub(crate) end: u32,
-    /// How far the file reaches: what is written beyond has blocks to be found for it, which a sync then waits for.
+    /// The allocated length of the file. Writing past it allocates blocks, which slows down the
+    /// next fsync.
     pub(crate) reach: u32,
-    /// The number of the last group.
+    /// The number of the last write group.
     pub(crate) last_number: u64,
-    /// What the footer will hold.
+    /// The footer body accumulated so far.
     pub(crate) footer: Vec<u8>,
 }
 
-/// A write buffer that a large group has grown is given back.
+/// The write buffer is freed after use if its capacity exceeds this.
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
 
-/// Segments that may wait for their footers. More only come together if nobody calls `maintain`.
+/// The maximum number of full segments waiting to be sealed. If `maintain` is not called often
+/// enough, segment rotation seals the excess.
 const FULL_MAX: usize = 1;
 
-/// What a file grows by at first; then it doubles, so that a small log stays small.
+/// The initial preallocation step. The file then doubles in size, up to `grow_bytes` per step, so
+/// that a small log stays small.
 const GROW_BYTES_MIN: u32 = 64 << 10;
 
 impl RaftLogWriter {
@@ -68,18 +71,20 @@ impl RaftLogWriter {
         }
     }
 
-    /// Makes everything durable that was appended before this call: one write and one sync (and a few more when a
-    /// segment is full). Without anything to do it costs nothing.
+    /// Persists all batches appended before this call and returns the latest durable ticket. This
+    /// takes one write and one fsync, plus a few more if a segment fills up. It does no I/O if
+    /// nothing is pending.
     ///
     /// # Errors
-    /// `Failed`: the log has stopped, for good. What was not durable before may be there after a restart, or not.
+    /// Returns `Failed` and permanently poisons the log on an I/O error. Batches that were not yet
+    /// durable may or may not survive a restart.
     pub fn sync(&mut self) -> Result<Ticket> {
         self.shared.poison.check()?;
         let written = self.write_pending();
         Ok(written.map_err(|error| self.shared.poison.set(error))?)
     }
 
-    /// Writes the groups that wait. The caller poisons the log if it fails.
+    /// Writes and fsyncs the pending write groups. On failure, the caller must poison the log.
     pub(crate) fn write_pending(&mut self) -> engine::Result<Ticket> {
         let (groups, ticket, oldest) = {
             let mut state = self.shared.state();
@@ -89,7 +94,8 @@ impl RaftLogWriter {
         let mut bytes = 0;
         for (written, group) in (1..).zip(groups) {
             bytes += group.size().group();
-            // What makes the oldest segments superfluous may be in the last group: no other may say so.
+            // Only the last group may advance the oldest live segment, because it may contain the
+            // operation that makes older segments obsolete.
             let oldest = if written == count { oldest } else { self.durable_oldest };
             self.write_group(group, oldest)?;
             self.durable_oldest = oldest;
@@ -107,7 +113,7 @@ impl RaftLogWriter {
         if self.open.as_ref().is_none_or(|open| open.ordinal != group.segment) {
             self.change_segment(&group)?;
         }
-        let open = self.open.as_mut().expect("a segment is open");
+        let open = self.open.as_mut().expect("active segment should be open");
         let buffer = &mut self.buffer;
         buffer.clear();
         buffer.reserve(group.size().group() as usize);
@@ -138,7 +144,7 @@ impl RaftLogWriter {
             let more = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
             let reach = end.saturating_add(more).min(open.capacity);
             match open.file.write_zeros(u64::from(end), u64::from(reach)) {
-                // The group itself may still have room.
+                // Preallocation is optional, and the write group itself may still fit.
                 Err(error) if is_full(&error) => {}
                 written => {
                     written?;
@@ -159,7 +165,8 @@ impl RaftLogWriter {
         Ok(())
     }
 
-    /// Goes on to the segment of `group`: a spare if there is one, else a new file that grows.
+    /// Rotates to the segment of `group`. Reuses a spare if one is available, and otherwise creates
+    /// a file that grows on demand.
     fn change_segment(&mut self, group: &Group) -> engine::Result<()> {
         self.full.extend(self.open.take());
         while FULL_MAX < self.full.len() {
@@ -171,11 +178,12 @@ impl RaftLogWriter {
             (capacity == self.shared.options.segment_bytes).then(|| self.spares.take()).flatten();
         if let Some(spare) = &spare {
             let renamed = self.shared.fs.rename(spare, &path);
-            renamed.map_err(|error| io_error("rename of a spare", spare, error))?;
+            renamed.map_err(|error| io_error("renaming of a raft log spare file", spare, error))?;
         }
         let file = Arc::new(self.shared.open_file(path)?);
         let reach = if spare.is_some() { capacity } else { 0 };
-        // Before anything is written: what is found under another name must not have bytes of this segment.
+        // Make the new name durable before writing. Otherwise a crash could leave this segment's
+        // data under the file's old name.
         self.shared.sync_dir()?;
         {
             let mut state = self.shared.state();
@@ -196,7 +204,7 @@ impl RaftLogWriter {
         Ok(())
     }
 
-    /// Writes the footer of the full segment that has waited longest.
+    /// Seals the oldest full segment by writing its footer.
     pub(crate) fn finish_oldest_full(&mut self) -> engine::Result<()> {
         let Some(full) = self.full.pop_front() else { return Ok(()) };
         let OpenSegment { name, capacity, file, end, last_number, footer: mut bytes, .. } = full;
@@ -214,7 +222,7 @@ impl RaftLogWriter {
         let frame = frame.encode(&bytes);
         bytes.extend_from_slice(&frame);
         match file.write(&bytes, u64::from(capacity) - bytes.len() as u64) {
-            // Only a start that reads group by group pays for that.
+            // The footer is optional. Without it, recovery scans the segment instead.
             Err(error) if is_full(&error) => return Ok(()),
             written => written?,
         }

@@ -1,4 +1,4 @@
-//! What each call does, one property a test.
+//! Tests of the basic Raft log API, one property per test.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ fn entries_are_readable_at_once_and_durable_after_the_sync() {
 
     let syncs = fs.syncs();
     assert_eq!(writer.sync().unwrap(), Ticket(1));
-    assert_eq!(fs.syncs(), syncs, "nothing to do costs nothing");
+    assert_eq!(fs.syncs(), syncs, "sync without pending batches should not fsync");
 }
 
 #[test]
@@ -146,26 +146,26 @@ fn a_batch_that_makes_no_sense_is_refused_as_a_whole() {
         batch.put_state(1, Bytes::from_static(b"x")).reset(5, 1, 1);
         build(&mut batch);
         let error = log.append(batch).unwrap_err();
-        assert_eq!(Model::of(&log).unwrap(), before, "something was taken");
+        assert_eq!(Model::of(&log).unwrap(), before, "rejected batch must not change the log");
         error.to_string()
     };
-    let gap = "region 1: entry 14 can't be appended, the next one is 13";
+    let gap = "region 1: cannot append entry 14, expected index 13";
     assert_eq!(refuse(&|batch| batch.append(1, entries(2, 14, &["d"]))), gap);
     let mut torn = entries(2, 13, &["c"]);
     torn.extend(entries(2, 15, &["e"]));
-    let gap = "region 1: entry 15 can't be appended, the next one is 14";
+    let gap = "region 1: cannot append entry 15, expected index 14";
     assert_eq!(refuse(&|batch| batch.append(1, torn.clone())), gap);
-    let gap = "region 3: entry 2 can't be appended, the next one is 1";
+    let gap = "region 3: cannot append entry 2, expected index 1";
     assert_eq!(refuse(&|batch| batch.append(3, entries(1, 2, &["d"]))), gap);
-    let compacted = "region 1: index 10 is compacted, the log begins after 10";
+    let compacted = "region 1: index 10 is compacted (base index is 10)";
     assert_eq!(refuse(&|batch| batch.append(1, entries(2, 10, &["d"]))), compacted);
-    let unavailable = "region 1: index 13 is beyond the last one, 12";
+    let unavailable = "region 1: index 13 is past the last index 12";
     assert_eq!(refuse(&|batch| batch.compact_to(1, 13)), unavailable);
-    let large = "a state of 65537 bytes is too large, the limit is 65536";
+    let large = "state of 65537 bytes exceeds the limit of 65536 bytes";
     let state = Bytes::from(vec![0; STATE_BYTES_MAX + 1]);
     assert_eq!(refuse(&|batch| batch.put_state(1, state.clone())), large);
-    // A batch sees what it has done itself.
-    let unavailable = "region 1: index 11 is beyond the last one, 0";
+    // Validation takes earlier operations in the same batch into account.
+    let unavailable = "region 1: index 11 is past the last index 0";
     assert_eq!(refuse(&|batch| batch.remove(1).compact_to(1, 11)), unavailable);
 }
 
@@ -197,7 +197,7 @@ fn what_leaves_the_cache_is_read_from_the_file() {
     batch.append(1, entries(1, 1, &["one", "", "three"])).append(2, entries(1, 1, &["other"]));
     log.append(batch).unwrap();
     assert_eq!(text(&log, 1, 1, 4, usize::MAX), ["1:one", "2:", "3:three"]);
-    assert_eq!(log.statistics().entries_read, 0, "what is not written stays in memory");
+    assert_eq!(log.statistics().entries_read, 0, "unwritten entries should stay cached");
     writer.sync().unwrap();
     assert_eq!(log.statistics().cache_bytes, 0);
     assert_eq!(text(&log, 1, 1, 4, usize::MAX), ["1:one", "2:", "3:three"]);
@@ -240,7 +240,7 @@ fn segments_that_nobody_needs_are_freed_and_used_again() {
     let statistics = log.statistics();
     assert!(statistics.segments <= 2, "{statistics:?}");
     assert!(10 < statistics.spares_used, "{statistics:?}");
-    assert!(statistics.zeroed_bytes <= 2048, "there was one to recycle: {statistics:?}");
+    assert!(statistics.zeroed_bytes <= 2048, "segments should be recycled, not preallocated: {statistics:?}");
     let files = fs.list(dir()).unwrap();
     assert!(files.len() as u64 == statistics.segments + statistics.spares, "{files:?}");
     assert_eq!(statistics.rewritten_bytes, 0);
@@ -270,17 +270,17 @@ fn a_file_without_a_spare_grows_ahead_of_what_is_written() {
             break;
         }
     }
-    // It doubles from 64 KiB on, and then grows by what the settings say.
+    // The file doubles from 64 KiB until the step reaches `grow_bytes`.
     assert!((64 << 10..70 << 10).contains(&lengths[0]), "{lengths:?}");
     assert!(lengths.len() <= 8, "{lengths:?}");
     assert!(lengths.windows(2).all(|two| two[1] - two[0] < 270 << 10), "{lengths:?}");
     drop((log, writer));
-    // What reaches ahead is found again, and used.
+    // After a restart, the log reuses the preallocated space.
     let before = len();
     let (log, mut writer) = open(&fs, &options).unwrap();
     append(&log, log.bounds(1).unwrap().last_index + 1).unwrap();
     writer.sync().unwrap();
-    assert!(len() < before + 4096 && log.statistics().zeroed_bytes == 0, "{}", len());
+    assert!(len() < before + 4096 && log.statistics().zeroed_bytes == 0, "file should not grow again, but has {} bytes", len());
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn a_lagging_region_is_rewritten_and_so_are_idle_ones() {
     let statistics = log.statistics();
     assert!(0 < statistics.rewritten_bytes && statistics.disk_bytes <= 8192 + 3 * 2048);
     let first = fs.list(dir()).unwrap()[0].clone();
-    assert!(!first.ends_with("00000000000000000001.log"), "{first:?}");
+    assert!(!first.ends_with("00000000000000000001.log"), "first segment should have been freed: {first:?}");
     let (log, _writer) = open(&fs, &small()).unwrap();
     assert_eq!(Model::of(&log).unwrap(), before);
     assert_eq!(log.bounds(2), Some(Bounds { base_index: 70, base_term: 7, last_index: 70 }));

@@ -1,12 +1,15 @@
-//! States that a disk may be in, one by one: groups that are cut at every byte or of which any set of sectors is
-//! missing, bits turned in every byte of durable data, the power cut at every operation of the log, of its housekeeping
-//! and of the start after that.
+//! Enumerates the disk states that crashes and corruption can produce:
 //!
-//! Each state must open to what was appended up to some batch, with everything that was durable; or, if durable data
-//! were damaged, be refused with file and offset, by the start or by the read of the entry. One exception is permitted
-//! and counted: damage to the very last group looks like a torn write, and costs that group.
+//! - A write group truncated at every byte, or with any subset of its sectors missing.
+//! - A bit flipped in every byte of durable data.
+//! - Power loss at every I/O operation during syncs, maintenance and the subsequent recovery.
 //!
-//! `RAFT_LOG_STATES` says how many states; CI takes 200,000.
+//! Each state must recover to a prefix of the appended batches that includes all durable ones. If
+//! durable data is corrupt, either recovery or the read of the affected entry must fail with the
+//! file and offset. One exception is allowed and counted: corruption in the last write group looks
+//! like a torn write, so that group is lost.
+//!
+//! `RAFT_LOG_STATES` sets the number of states. CI uses 200,000.
 
 use std::{
     collections::BTreeMap,
@@ -20,10 +23,10 @@ use runtime::{Fs, Rng, sim::SimFs};
 
 use crate::model::{Model, Op, batch, dir, open};
 
-/// States of all tests of this file together.
+/// The default number of disk states, summed over all tests in this file.
 const STATES: u64 = 200_000;
 
-/// How many states a test with this share of them has to see.
+/// Returns the number of states that a test must check, given its percentage of the total.
 fn states(percent: u64) -> u64 {
     let states = env::var("RAFT_LOG_STATES").map_or(STATES, |states| states.parse().unwrap());
     states * percent / 100
@@ -43,9 +46,9 @@ fn short(rng: &mut Rng) -> usize {
     rng.range(0..40) as usize
 }
 
-/// A disk that is exactly this one.
+/// Returns an independent copy of a fully synced file system.
 fn copy(fs: &SimFs) -> SimFs {
-    // Everything was synced, so a crash takes nothing away.
+    // All data is synced, so a simulated crash loses nothing.
     fs.crash(&mut Rng::new(0))
 }
 
@@ -56,7 +59,8 @@ fn files(fs: &SimFs) -> Files {
     fs.list(dir()).unwrap().into_iter().map(read).collect()
 }
 
-/// The segment that is written to: the last one that has a group.
+/// Returns the path and write group ranges of the active segment, which is the last one with a
+/// write group.
 fn open_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
     let of_segments = files.iter().rev().filter(|(path, _)| path.extension().unwrap() == "log");
     of_segments
@@ -65,7 +69,7 @@ fn open_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
         .unwrap()
 }
 
-/// Where the groups of a segment lie, as docs/formats.md has it.
+/// Returns the byte ranges of a segment's write groups, parsed according to docs/formats.md.
 fn groups(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     let name: u64 = path.file_stem().unwrap().to_str().unwrap().parse().unwrap();
     let mut groups = Vec::new();
@@ -83,7 +87,7 @@ fn groups(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     groups
 }
 
-/// A log that is appended to at random, and what it held after each append.
+/// A log that receives random appends, with its expected contents after each one.
 struct Run {
     fs: SimFs,
     log: RaftLog,
@@ -109,15 +113,15 @@ impl Run {
 #[derive(Debug, Default)]
 struct Counts {
     states: u64,
-    /// Opened with everything.
+    /// States that recovered with all batches.
     whole: u64,
-    /// Opened without what was not durable.
+    /// States that recovered without some unsynced batches.
     cut: u64,
-    /// Refused by the start.
+    /// States in which recovery detected corruption.
     refused: u64,
-    /// Refused by a read.
+    /// States in which an entry read detected corruption.
     refused_by_read: u64,
-    /// Opened without the last group, though it was durable.
+    /// States that recovered without the last write group, although it was durable.
     last_group_lost: u64,
 }
 
@@ -130,31 +134,33 @@ fn a_group_that_is_torn_anywhere_is_there_or_not() {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let mut run = Run::new(SimFs::new());
-        // The first segment grows; later ones were prepared or used before.
+        // Vary the history. The first segment grows on demand, while later ones are preallocated or
+        // recycled.
         for _ in 0..rng.range(0..25) {
             run.append(rng, short);
             run.writer.sync().unwrap();
             while run.writer.maintain(300).unwrap().more {}
         }
         let before = copy(&run.fs);
-        // The group has some eight sectors, or one.
+        // Make the last write group span either about eight sectors or just one.
         let len: fn(&mut Rng) -> usize =
             if rng.chance(0.5) { |rng| rng.range(200..1200) as usize } else { short };
         run.append(rng, len);
         run.writer.sync().unwrap();
         tear(&before, &files(&run.fs), &run.history, rng, &mut counts);
     }
-    println!("torn groups, {seed} logs: {counts:?}");
+    println!("torn writes in {seed} logs: {counts:?}");
     assert!(wanted <= counts.states && 0 < counts.whole && 0 < counts.cut);
 }
 
-/// All states between `before` and the last group in `after`.
+/// Checks recovery from partial writes of the last write group in `after`, applied on top of
+/// `before`.
 fn tear(before: &SimFs, after: &Files, history: &[Model], rng: &mut Rng, counts: &mut Counts) {
     let (path, groups) = open_segment(after);
     let group = groups.last().unwrap().clone();
     let new = &after[path][..group.end];
     let is_new_segment = group.start == 0;
-    // A segment gets its name, durably, before its first group is written.
+    // A segment's file name is made durable before its first write group is written.
     let mut old = before.read(path).unwrap().unwrap_or_default();
     if is_new_segment && let Some(spare) = used_spare(before) {
         old = before.read(&spare).unwrap().unwrap();
@@ -171,7 +177,7 @@ fn tear(before: &SimFs, after: &Files, history: &[Model], rng: &mut Rng, counts:
         counts.states += 1;
         let (log, _writer) = open(&fs, &tiny()).unwrap();
         let found = Model::of(&log).unwrap();
-        let [.., without, with] = history else { panic!("there were two appends") };
+        let [.., without, with] = history else { panic!("history should have at least two states") };
         if found == *with {
             counts.whole += 1;
         } else {
@@ -185,7 +191,7 @@ fn tear(before: &SimFs, after: &Files, history: &[Model], rng: &mut Rng, counts:
         state[group.start..cut].copy_from_slice(&new[group.start..cut]);
         check(state.clone());
         if old.len() < group.end {
-            // The file has grown before its bytes were written.
+            // Also check the case where the file length reached the disk but the data did not.
             state.resize(group.end, 0);
             check(state);
         }
@@ -193,7 +199,8 @@ fn tear(before: &SimFs, after: &Files, history: &[Model], rng: &mut Rng, counts:
     let sectors: Vec<Range<usize>> = (group.start / 512..group.end.div_ceil(512))
         .map(|sector| (sector * 512).max(group.start)..((sector + 1) * 512).min(group.end))
         .collect();
-    // Every subset of the last eight; of those before, any.
+    // Try every subset of the last eight sectors, combined with a random subset of the earlier
+    // ones.
     let last = sectors.len().min(8);
     for subset in 0..1_u64 << last {
         let others = rng.u64() << last;
@@ -226,7 +233,7 @@ fn damage_to_durable_data_is_refused_or_does_no_harm() {
         for step in 0..rng.range(2..20) {
             run.append(rng, short);
             run.writer.sync().unwrap();
-            // Some logs have full segments without footers: their housekeeping was late.
+            // Skip maintenance in some runs, to leave full segments without footers.
             if seed % 3 != 0 || step < 6 {
                 while run.writer.maintain(300).unwrap().more {}
             }
@@ -236,14 +243,15 @@ fn damage_to_durable_data_is_refused_or_does_no_harm() {
         drop((run.log, run.writer));
         damage(&copy(&run.fs), &run.history, &mut counts);
     }
-    println!("turned bits, {seed} logs: {counts:?}");
+    println!("bit flips in {seed} logs: {counts:?}");
     let Counts { whole, refused, refused_by_read, last_group_lost, .. } = counts;
     assert!(wanted <= counts.states);
-    // All kinds of answers have been seen.
+    // Every kind of outcome must have occurred.
     assert!(0 < whole && 0 < refused && 0 < refused_by_read && 0 < last_group_lost);
 }
 
-/// Turns every bit of the open segment's groups, and one bit of every other byte of the segments.
+/// Checks recovery after single bit flips. Flips every bit of the active segment's write groups,
+/// and one bit of each remaining segment byte.
 fn damage(fs: &SimFs, history: &[Model], counts: &mut Counts) {
     let files = files(fs);
     let (last_path, last_groups) = open_segment(&files);
@@ -269,18 +277,18 @@ fn judge(
     counts: &mut Counts,
     bit: usize,
 ) {
-    let [.., without, with] = history else { panic!("there were two appends") };
+    let [.., without, with] = history else { panic!("history should have at least two states") };
     let refused = |error: &Error| match error {
         Error::Failed(engine::Error::Corrupt { path: blamed, detail }) => {
             assert!(blamed == path && detail.starts_with("at offset "), "bit {bit}: {error}");
         }
-        error => panic!("bit {bit} of {}: {error}", path.display()),
+        error => panic!("unexpected error after flipping bit {bit} of {}: {error}", path.display()),
     };
     let log = match open(damaged, &tiny()) {
         Ok((log, _writer)) => log,
         Err(error) => {
             refused(&error);
-            assert_eq!(damaged.operations(), 0, "what is refused is not touched");
+            assert_eq!(damaged.operations(), 0, "failed recovery must not modify any file");
             counts.refused += 1;
             return;
         }
@@ -288,7 +296,7 @@ fn judge(
     match Model::of(&log) {
         Ok(found) if found == *with => counts.whole += 1,
         Ok(found) if found == *without && in_last_group => counts.last_group_lost += 1,
-        Ok(found) => panic!("bit {bit} of {} was not noticed: {found:?}", path.display()),
+        Ok(found) => panic!("flipped bit {bit} of {} was not detected: {found:?}", path.display()),
         Err(error) => {
             refused(&error);
             counts.refused_by_read += 1;
@@ -296,7 +304,7 @@ fn judge(
     }
 }
 
-/// One step of a run with housekeeping.
+/// One step of a test script.
 #[derive(Clone, Debug)]
 enum Step {
     Append(Vec<Op>),
@@ -304,7 +312,7 @@ enum Step {
     Maintain,
 }
 
-/// A run, and what the log holds after each of its appends.
+/// A sequence of steps, with the log's expected contents after each append.
 struct Script {
     steps: Vec<Step>,
     history: Vec<Model>,
@@ -329,7 +337,8 @@ impl Script {
         script
     }
 
-    /// Does the steps until the power goes. Says how many appends were tried, and how many were durable.
+    /// Runs the steps until power is lost. Returns the number of attempted appends and the number
+    /// of durable ones.
     fn perform(&self, fs: &SimFs) -> (usize, usize) {
         let (mut appended, mut durable) = (0, 0);
         let Ok((log, mut writer)) = open(fs, &tiny()) else { return (appended, durable) };
@@ -374,7 +383,7 @@ fn the_power_may_go_at_every_operation() {
         }
         rewritten_bytes += rewritten_by(&script);
     }
-    println!("power cuts, {seed} logs, {rewritten_bytes} bytes rewritten: {counts:?}");
+    println!("power loss in {seed} logs, {rewritten_bytes} bytes rewritten: {counts:?}");
     assert!(wanted <= counts.states && 0 < rewritten_bytes);
 }
 
@@ -390,15 +399,17 @@ fn rewritten_by(script: &Script) -> u64 {
     log.statistics().rewritten_bytes
 }
 
-/// Starts again, also with the power going during the start; what is there is one of `allowed`, and stays once a start
-/// has come to its end. Then the log goes on.
+/// Recovers from `crashed`, injecting a second power loss at every I/O operation of the recovery.
+/// The recovered contents must be one of `allowed`, and must not change once a recovery has
+/// completed. Finally checks that the log accepts new writes.
 ///
-/// A start that is cut short has told nobody what it has found, and the next one may find more: zeros over a torn group
-/// may be what was missing of it.
+/// An interrupted recovery has not exposed its result, so the next one may recover more. For
+/// example, the zeros written over a torn group may be exactly the bytes that the group was
+/// missing.
 fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Counts) {
     let mut survived: Option<Model> = None;
     for operations in 0.. {
-        // The same state again, with the power going a little later.
+        // Start from the same state each time, and lose power one operation later.
         let fs = copy(crashed);
         fs.cut_power_after(operations);
         if let Ok((log, _writer)) = open(&fs, &tiny()) {
@@ -408,7 +419,7 @@ fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Count
         counts.states += 1;
         let (log, _writer) = open(&fs.crash(rng), &tiny()).unwrap();
         let found = Model::of(&log).unwrap();
-        assert!(allowed.contains(&found), "found {found:?}");
+        assert!(allowed.contains(&found), "recovered contents are not an allowed prefix: {found:?}");
         if let Some(survived) = &survived {
             assert_eq!(*survived, found);
             break;

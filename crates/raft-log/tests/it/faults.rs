@@ -1,4 +1,4 @@
-//! Disks that fail, fill up, or have been tampered with.
+//! Tests for I/O failures, full disks, and corrupt or missing files.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ fn append(log: &RaftLog, index: u64) -> Result<Ticket, Error> {
     log.append(batch)
 }
 
-/// A log with several segments; the first ones are finished.
+/// Returns a log with several segments, all but the last of which are sealed.
 fn filled(fs: &SimFs) -> (RaftLog, RaftLogWriter) {
     let (log, mut writer) = open(fs, &small()).unwrap();
     for index in 1..=60 {
@@ -45,7 +45,7 @@ fn nothing_is_durable_after_a_failed_sync_and_everything_is_refused() {
             append(&log, index).unwrap();
             writer.sync().unwrap();
         }
-        // The third one comes when the segment changes.
+        // Let `failing` more fsyncs succeed, then fail one.
         fs.fail_sync(failing);
         let mut index = 3;
         let failure = loop {
@@ -55,22 +55,24 @@ fn nothing_is_durable_after_a_failed_sync_and_everything_is_refused() {
                 break error;
             }
         };
-        assert!(failure.to_string().contains("sync of the raft log"), "{failure}");
+        assert!(failure.to_string().contains("fsync of the raft log"), "{failure}");
         let durable = log.durable();
         assert_eq!(durable, Ticket(index - 1));
-        // Syncs succeed again, and prove nothing.
+        // Later fsyncs would succeed, but they would not cover the failed write, so the log must
+        // stay poisoned.
         assert!(is_poisoned(append(&log, index + 1)));
         assert!(is_poisoned(writer.sync()));
         assert!(is_poisoned(writer.maintain(1000)));
         assert!(is_poisoned(log.entries(1, 1, 2, 0)));
         assert_eq!(log.durable(), durable);
 
-        // What the failed sync should have covered may be there or not; a start makes certain what it finds.
+        // The batch whose fsync failed may or may not survive a crash. Either way, the recovered
+        // contents must be durable.
         for seed in 0..20 {
             let fs = fs.crash(&mut Rng::new(seed));
             let (log, _writer) = open(&fs, &small()).unwrap();
             let last = log.bounds(1).unwrap().last_index;
-            assert!(last == index || last == index - 1, "{last}");
+            assert!(last == index || last == index - 1, "unexpected last index {last}");
             let again = open(&fs.crash(&mut Rng::new(seed)), &small()).unwrap().0;
             assert_eq!(again.bounds(1).unwrap().last_index, last);
         }
@@ -79,7 +81,8 @@ fn nothing_is_durable_after_a_failed_sync_and_everything_is_refused() {
 
 #[test]
 fn a_start_after_a_failed_sync_makes_certain_what_it_finds() {
-    // Syncs of the group, of the folder of a new segment, and of its first group.
+    // Fail each fsync in turn: that of a write group, of the directory for a new segment, and of
+    // that segment's first groups.
     for failing in 0..4 {
         let fs = SimFs::new();
         let (log, mut writer) = open(&fs, &small()).unwrap();
@@ -95,10 +98,11 @@ fn a_start_after_a_failed_sync_makes_certain_what_it_finds() {
             }
         }
         drop((log, writer));
-        // The process starts again on the same machine: what it finds is in its memory, but no sync will write it.
+        // Restart the process without a reboot. The failed write is visible in the page cache, but
+        // a later fsync alone would not flush it.
         let (log, mut writer) = open(&fs, &small()).unwrap();
         let last = log.bounds(1).unwrap().last_index;
-        assert!(last == index || last == index - 1, "{last}");
+        assert!(last == index || last == index - 1, "unexpected last index {last}");
         append_long(&log, last + 1).unwrap();
         writer.sync().unwrap();
         for seed in 0..50 {
@@ -108,7 +112,7 @@ fn a_start_after_a_failed_sync_makes_certain_what_it_finds() {
     }
 }
 
-/// Groups that have sectors of their own.
+/// Appends an entry that is large enough for its write group to occupy its own sectors.
 fn append_long(log: &RaftLog, index: u64) -> Result<Ticket, Error> {
     let mut batch = LogBatch::new();
     batch.append(1, entries(1, index, &[&"x".repeat(700)]));
@@ -131,7 +135,7 @@ fn a_torn_end_is_overwritten() {
     open(&fs, &small()).unwrap();
     let bytes = fs.read(path).unwrap().unwrap();
     assert!(bytes[end..].iter().all(|byte| *byte == 0));
-    // Also if the damage is gone again.
+    // The discarded write group must stay lost even if the corrupt bit flips back.
     fs.flip_bit(path, 8 * (len - 1)).unwrap();
     assert_eq!(open(&fs, &small()).unwrap().0.bounds(1).unwrap().last_index, 1);
 }
@@ -153,7 +157,7 @@ fn a_failure_of_housekeeping_stops_the_log_too() {
 fn a_full_disk_only_means_that_no_segment_is_prepared() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
-    // The first segment is grown by its groups.
+    // The first segment has no spare, so it grows with each write group.
     for index in 1..=8 {
         append(&log, index).unwrap();
         writer.sync().unwrap();
@@ -161,9 +165,9 @@ fn a_full_disk_only_means_that_no_segment_is_prepared() {
     let used = fs.open(&segments(&fs)[0]).unwrap().len().unwrap();
     assert!(1024 <= used);
     fs.set_capacity(Some(used + 500));
-    assert!(writer.maintain(300).unwrap().more, "a part of it fits");
+    assert!(writer.maintain(300).unwrap().more, "first chunk of the spare should fit");
     let Maintenance { more, .. } = writer.maintain(300).unwrap();
-    assert!(!more, "it is not tried again and again");
+    assert!(!more, "preallocation should not be retried on a full disk");
     assert_eq!(log.statistics().spares, 0);
     assert_eq!(fs.list(dir()).unwrap().len(), 1);
 
@@ -173,7 +177,7 @@ fn a_full_disk_only_means_that_no_segment_is_prepared() {
         writer.sync().unwrap();
         while writer.maintain(1 << 20).unwrap().more {}
     }
-    assert!(0 < log.statistics().spares_used, "it is tried again for the next segment");
+    assert!(0 < log.statistics().spares_used, "preallocation should resume for the next segment");
 }
 
 #[test]
@@ -212,7 +216,7 @@ fn a_disk_that_fills_up_under_a_group_stops_the_log_and_loses_nothing() {
     assert!(is_poisoned(append(&log, 3)));
     drop((log, writer));
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(log.bounds(1).unwrap().last_index, 1, "a start needs no room");
+    assert_eq!(log.bounds(1).unwrap().last_index, 1, "recovery should succeed on a full disk");
 }
 
 #[test]
@@ -220,14 +224,14 @@ fn a_missing_segment_is_noticed() {
     let fs = SimFs::new();
     drop(filled(&fs));
     let segments = segments(&fs);
-    // The last one is missed too, since the one before has its footer.
+    // Even a missing last segment is detected, because the previous segment is sealed.
     for missing in &segments {
         let fs = fs.crash(&mut Rng::new(0));
         fs.remove(missing).unwrap();
         let refused = open(&fs, &small()).unwrap_err().to_string();
         let position = segments.iter().position(|path| path == missing).unwrap();
         let expected = match position.checked_sub(1) {
-            None => format!("/raft is damaged: groups 1 to {} of the raft log are missing", {
+            None => format!("/raft is damaged: raft log write groups 1 to {} are missing", {
                 let next = segments[1].file_stem().unwrap().to_str().unwrap();
                 next.parse::<u64>().unwrap() - 1
             }),
@@ -241,7 +245,8 @@ fn a_missing_segment_is_noticed() {
 fn the_first_segment_is_missed_also_if_nothing_else_tells() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
-    // This region is mentioned in the first segment only; of the other one nothing is left.
+    // Region 5 appears only in the first segment, and region 1 ends up removed. Replaying the other
+    // segments therefore finds no inconsistency.
     let mut batch = LogBatch::new();
     batch.put_state(5, Bytes::from_static(b"vote"));
     log.append(batch).unwrap();
@@ -309,7 +314,7 @@ fn damage_that_a_read_finds_names_the_entry_and_stops_the_log() {
     assert_eq!(
         damaged,
         format!(
-            "{} is damaged: at offset {offset}: entry 1 of region 1 does not match its checksum",
+            "{} is damaged: at offset {offset}: checksum mismatch for entry 1 of region 1",
             path.display()
         )
     );

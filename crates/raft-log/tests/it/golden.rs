@@ -1,4 +1,5 @@
-//! The bytes on disk, field by field, as docs/formats.md describes them. A change here is a new version.
+//! Pins the on-disk format field by field, as specified in docs/formats.md. Any change to these
+//! bytes requires a new format version.
 
 use raft_log::{LogBatch, LogEntry, Options};
 use runtime::{Fs, sim::SimFs};
@@ -6,7 +7,7 @@ use types::Bytes;
 
 use crate::model::{dir, open};
 
-/// Fields and their bytes in hexadecimal digits.
+/// A list of field names with their expected bytes in hex.
 type Golden = &'static [(&'static str, &'static str)];
 
 fn assert_golden(found: &[u8], golden: Golden) {
@@ -17,7 +18,7 @@ fn assert_golden(found: &[u8], golden: Golden) {
         assert_eq!(digits, *expected, "{field}, at offset {}", found.len() - rest.len());
         rest = others;
     }
-    assert_eq!(rest, b"", "bytes are left over");
+    assert_eq!(rest, b"", "unexpected trailing bytes");
 }
 
 fn options() -> Options {
@@ -29,54 +30,54 @@ fn entry(term: u64, index: u64, kind: u8, data: &'static str) -> LogEntry {
 }
 
 const GROUP: Golden = &[
-    ("magic of a group", "544c47"),
+    ("group magic", "544c47"),
     ("version", "01"),
     ("segment", "0000000000000001"),
-    ("number", "0000000000000001"),
+    ("group number", "0000000000000001"),
     ("oldest segment", "0000000000000001"),
     ("offset", "00000000"),
-    ("bytes of the blob", "00000007"),
-    ("bytes of the digest", "000000b7"),
-    ("checksum of the body", "e4e03267"),
-    ("checksum of the frame", "b8862bae"),
+    ("blob length", "00000007"),
+    ("digest length", "000000b7"),
+    ("body checksum", "e4e03267"),
+    ("frame checksum", "b8862bae"),
     ("blob: entry 1, kind 0", "006162"),
     ("blob: entry 2, kind 1", "01"),
     ("blob: entry 3, kind 0", "006364"),
-    ("base of a new region", "05"),
+    ("reset operation for a new region", "05"),
     ("region", "0000000000000007"),
     ("index", "0000000000000000"),
     ("term", "0000000000000000"),
-    ("entries", "01"),
+    ("entries operation", "01"),
     ("region", "0000000000000007"),
     ("first index", "0000000000000001"),
     ("term", "0000000000000002"),
     ("count", "00000002"),
-    ("entry 1: bytes", "00000002"),
+    ("entry 1: length", "00000002"),
     ("entry 1: checksum", "ffbab111"),
-    ("entry 2: bytes", "00000000"),
+    ("entry 2: length", "00000000"),
     ("entry 2: checksum", "77c08307"),
-    ("entries of the next term", "01"),
+    ("entries operation for the next term", "01"),
     ("region", "0000000000000007"),
     ("first index", "0000000000000003"),
     ("term", "0000000000000003"),
     ("count", "00000001"),
-    ("entry 3: bytes", "00000002"),
+    ("entry 3: length", "00000002"),
     ("entry 3: checksum", "41f864cf"),
-    ("state", "03"),
+    ("state operation", "03"),
     ("region", "0000000000000007"),
-    ("bytes", "00000004"),
+    ("value length", "00000004"),
     ("value", "766f7465"),
-    ("base that keeps what follows", "04"),
+    ("base operation", "04"),
     ("region", "0000000000000007"),
     ("index", "0000000000000001"),
     ("term", "0000000000000002"),
-    ("base that keeps nothing", "05"),
+    ("reset operation", "05"),
     ("region", "0000000000000008"),
     ("index", "0000000000000014"),
     ("term", "0000000000000005"),
-    ("removal", "06"),
+    ("remove operation", "06"),
     ("region", "0000000000000009"),
-    ("zeros", "0000"),
+    ("padding", "0000"),
 ];
 
 #[test]
@@ -94,52 +95,52 @@ fn a_group_has_its_golden_bytes() {
 
 const FOOTER: Golden = &[
     ("group 1: offset", "00000000"),
-    ("group 1: bytes of the digest", "0000003e"),
-    ("group 1: digest: base of a new region", "05"),
+    ("group 1: digest length", "0000003e"),
+    ("group 1: digest: reset operation for a new region", "05"),
     ("region", "0000000000000001"),
     ("index", "0000000000000000"),
     ("term", "0000000000000000"),
-    ("group 1: digest: entries", "01"),
+    ("group 1: digest: entries operation", "01"),
     ("region", "0000000000000001"),
     ("first index", "0000000000000001"),
     ("term", "0000000000000001"),
     ("count", "00000001"),
-    ("entry: bytes", "0000012c"),
+    ("entry: length", "0000012c"),
     ("entry: checksum", "34e55eac"),
     ("group 2: offset", "000001a0"),
-    ("group 2: bytes of the digest", "00000011"),
-    ("group 2: digest: state", "03"),
+    ("group 2: digest length", "00000011"),
+    ("group 2: digest: state operation", "03"),
     ("region", "0000000000000001"),
-    ("bytes", "00000004"),
+    ("value length", "00000004"),
     ("value", "766f7465"),
-    ("magic of a footer", "544c46"),
+    ("footer magic", "544c46"),
     ("version", "01"),
     ("segment", "0000000000000001"),
-    ("number of the last group", "0000000000000002"),
+    ("last group number", "0000000000000002"),
     ("oldest segment", "0000000000000001"),
-    ("end of the groups", "000001e8"),
-    ("nothing", "00000000"),
-    ("bytes of the digests", "0000005f"),
-    ("checksum of the digests", "0e032885"),
-    ("checksum of the frame", "1b57af49"),
+    ("end offset of the groups", "000001e8"),
+    ("blob length (unused)", "00000000"),
+    ("footer body length", "0000005f"),
+    ("footer body checksum", "0e032885"),
+    ("frame checksum", "1b57af49"),
 ];
 
-/// The second segment: what region 1 needed of the first one was written again.
+/// The digest of the write group that rewrites region 1's live data from the first segment.
 const REWRITTEN: Golden = &[
-    ("base", "04"),
+    ("base operation", "04"),
     ("region", "0000000000000001"),
     ("index", "0000000000000000"),
     ("term", "0000000000000000"),
-    ("state", "03"),
+    ("state operation", "03"),
     ("region", "0000000000000001"),
-    ("bytes", "00000004"),
+    ("value length", "00000004"),
     ("value", "766f7465"),
-    ("entries that were there", "02"),
+    ("rewritten entries operation", "02"),
     ("region", "0000000000000001"),
     ("first index", "0000000000000001"),
     ("term", "0000000000000001"),
     ("count", "00000001"),
-    ("entry: bytes", "0000012c"),
+    ("entry: length", "0000012c"),
     ("entry: checksum", "34e55eac"),
 ];
 
@@ -153,7 +154,7 @@ fn a_footer_and_what_is_rewritten_have_their_golden_bytes() {
         match ops {
             0 => batch.append(1, vec![entry(300)]),
             1 => batch.put_state(1, Bytes::from_static(b"vote")),
-            // Does not fit, and is dead at once.
+            // This batch starts a new segment, and its data is garbage immediately.
             _ => batch.append(2, vec![entry(500)]).remove(2),
         };
         log.append(batch).unwrap();

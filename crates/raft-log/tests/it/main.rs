@@ -1,5 +1,6 @@
-//! The raft log against a model: what it holds, what a crash may leave of it, which damage it must refuse.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Integration tests for the Raft log. They compare its contents with a model, including after
+//! crashes, and check that it detects corruption.
+#![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod basics;
 mod crash_states;

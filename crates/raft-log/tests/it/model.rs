@@ -1,4 +1,4 @@
-//! What a raft log must hold, kept in ordered maps; and what a log does hold, read through its interface.
+//! An in-memory reference model of the Raft log, and shared test helpers.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -6,12 +6,12 @@ use raft_log::{Bounds, Error, LogBatch, LogEntry, Options, RaftLog, RaftLogWrite
 use runtime::{Fs, Rng, sim::SimFs};
 use types::Bytes;
 
-/// Where the tests' logs lie.
+/// Returns the log directory used by the tests.
 pub(crate) fn dir() -> &'static Path {
     Path::new("/raft")
 }
 
-/// Small segments, and a log that is soon too large.
+/// Returns options with small segments and a low purge threshold.
 pub(crate) fn small() -> Options {
     Options {
         segment_bytes: 2048,
@@ -22,13 +22,13 @@ pub(crate) fn small() -> Options {
     }
 }
 
-/// Opens the log of the tests.
+/// Opens the test log on a simulated file system.
 pub(crate) fn open(fs: &SimFs, options: &Options) -> Result<(RaftLog, RaftLogWriter), Error> {
     let fs: Arc<dyn Fs> = Arc::new(fs.clone());
     RaftLog::open(fs, dir(), options)
 }
 
-/// One operation of a batch.
+/// A batch operation in a form that can be applied to both the log and the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
     Append { region: u64, entries: Vec<LogEntry> },
@@ -38,7 +38,7 @@ pub(crate) enum Op {
     Remove { region: u64 },
 }
 
-/// A batch of these operations.
+/// Builds a [`LogBatch`] from `ops`.
 pub(crate) fn batch(ops: &[Op]) -> LogBatch {
     let mut batch = LogBatch::new();
     for op in ops.iter().cloned() {
@@ -53,7 +53,7 @@ pub(crate) fn batch(ops: &[Op]) -> LogBatch {
     batch
 }
 
-/// Entries of one term from `first` on.
+/// Returns one entry per element of `data`, all in `term`, starting at index `first`.
 pub(crate) fn entries(term: u64, first: u64, data: &[&str]) -> Vec<LogEntry> {
     (first..)
         .zip(data)
@@ -66,13 +66,13 @@ pub(crate) fn entries(term: u64, first: u64, data: &[&str]) -> Vec<LogEntry> {
         .collect()
 }
 
-/// What a log holds.
+/// The logical contents of a Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Model {
     pub(crate) regions: BTreeMap<u64, Region>,
 }
 
-/// What it holds of one region.
+/// The logical contents of one region's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Region {
     pub(crate) base: (u64, u64),
@@ -87,7 +87,7 @@ impl Region {
 }
 
 impl Model {
-    /// Applies operations that make sense.
+    /// Applies `ops`, which must be valid.
     pub(crate) fn apply(&mut self, ops: &[Op]) {
         for op in ops {
             match op.clone() {
@@ -119,7 +119,7 @@ impl Model {
         }
     }
 
-    /// Reads all that a log holds.
+    /// Builds a model by reading the entire contents of `log`.
     pub(crate) fn of(log: &RaftLog) -> Result<Model, Error> {
         let mut regions = BTreeMap::new();
         for id in log.regions() {
@@ -137,7 +137,8 @@ impl Model {
         Ok(Model { regions })
     }
 
-    /// Some operations that make sense, on a few regions, with data of such lengths.
+    /// Generates one to three valid random operations on a few regions. `len` chooses the payload
+    /// lengths.
     pub(crate) fn random_ops(&self, rng: &mut Rng, len: fn(&mut Rng) -> usize) -> Vec<Op> {
         let mut model = self.clone();
         let mut ops = Vec::new();
@@ -164,7 +165,7 @@ impl Model {
                 Op::PutState { region, state: Bytes::from(state) }
             }
             kind => {
-                // Sometimes a new leader overwrites the end.
+                // Sometimes overwrite the end of the log, as a new leader would.
                 let overwrites = kind == 8 && known.base.0 < last;
                 let first = if overwrites { rng.range(known.base.0 + 1..=last) } else { last + 1 };
                 let mut term = last_term + u64::from(overwrites);
@@ -182,7 +183,7 @@ impl Model {
     }
 }
 
-/// Mostly short, seldom longer than a small segment.
+/// Returns a random payload length. Most are short, but a few exceed the segment size of [`small`].
 pub(crate) fn any_len(rng: &mut Rng) -> usize {
     match rng.range(0..100) {
         0 => rng.range(0..5000) as usize,

@@ -1,11 +1,12 @@
-//! Random batches, syncs, housekeeping, restarts and power cuts against the model.
+//! A property test that compares the log with the model under random appends, syncs, maintenance,
+//! restarts and power loss.
 
 use proptest::{prelude::*, test_runner::RngSeed};
 use runtime::{Rng, sim::SimFs};
 
 use super::model::{Model, Op, any_len, batch, open, small};
 
-/// What happens to a log.
+/// An action to perform on the log.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Append {
@@ -15,9 +16,9 @@ enum Event {
     Maintain {
         budget: u64,
     },
-    /// The process ends; what was written stays in the machine.
+    /// The process restarts. Written data survives even if it was not fsynced.
     Restart,
-    /// The machine loses its power.
+    /// The machine loses power, which may drop unsynced writes.
     PowerCut {
         seed: u64,
     },
@@ -33,7 +34,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// What a log held after each append since the last one that is durable.
+/// The durable contents of the log, and the batches appended since.
 struct History {
     durable: Model,
     appended: Vec<Vec<Op>>,
@@ -48,20 +49,21 @@ impl History {
         model
     }
 
-    /// The first appends have become durable.
+    /// Marks the first `count` appended batches as durable.
     fn settle(&mut self, count: usize) {
         for ops in self.appended.drain(..count) {
             self.durable.apply(&ops);
         }
     }
 
-    /// Takes `found` for what has survived; panics if it can't be.
+    /// Accepts `found` as the recovered contents. Panics unless it equals the durable contents plus
+    /// a prefix of the appended batches.
     fn survive(&mut self, found: &Model) {
         let mut model = self.durable.clone();
         let mut survivors = 0;
         while model != *found {
             let Some(ops) = self.appended.get(survivors) else {
-                panic!("no prefix of the appends gives {found:?}");
+                panic!("recovered contents match no prefix of the appended batches: {found:?}");
             };
             model.apply(ops);
             survivors += 1;
@@ -97,7 +99,7 @@ fn run(events: &[Event]) {
                 (log, writer) = open(&fs, &small()).unwrap();
                 history.survive(&Model::of(&log).unwrap());
                 settled = 0;
-                // What a start has found is durable.
+                // Everything that recovery found must survive another crash.
                 let (after, _writer) = open(&fs.crash(&mut Rng::new(1)), &small()).unwrap();
                 assert_eq!(Model::of(&after).unwrap(), history.durable);
             }
@@ -107,17 +109,17 @@ fn run(events: &[Event]) {
         settled = durable;
         assert_eq!(Model::of(&log).unwrap(), history.now());
     }
-    // Housekeeping comes to an end, and changes nothing.
+    // Maintenance must terminate and must not change the log's contents.
     writer.sync().unwrap();
     let mut steps = 0;
     while writer.maintain(1000).unwrap().more {
         steps += 1;
-        assert!(steps < 1000, "housekeeping does not end: {:?}", log.statistics());
+        assert!(steps < 1000, "maintenance did not terminate: {:?}", log.statistics());
     }
     assert_eq!(Model::of(&log).unwrap(), history.now());
 }
 
-/// The same cases in every run, unless `PROPTEST_RNG_SEED` asks for others.
+/// Returns a config with a fixed seed, unless `PROPTEST_RNG_SEED` overrides it.
 fn config() -> ProptestConfig {
     let mut config = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
     if config.rng_seed == RngSeed::Random {
@@ -130,7 +132,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_log_holds_what_the_model_holds(events in prop::collection::vec(event(), 1..120)) {
+    fn log_matches_model(events in prop::collection::vec(event(), 1..120)) {
         run(&events);
     }
 }

@@ -1,5 +1,5 @@
-//! Appends that come just while entries are written again: between the read of an entry and its new group, and between
-//! the new group and its end on the disk.
+//! Tests appends that race with a rewrite. An append is injected either after the rewrite has read
+//! an entry, or just before the rewritten write group is fsynced.
 
 use std::{
     fmt, io,
@@ -16,7 +16,7 @@ use types::Bytes;
 
 use crate::model::{Model, Op, batch, dir, entries, open, small};
 
-/// A moment of I/O.
+/// The I/O operation at which a hook runs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Moment {
     Read,
@@ -25,7 +25,7 @@ enum Moment {
 
 type Hook = Box<dyn FnOnce() + Send>;
 
-/// What is to be done at the next such moment.
+/// A one-shot hook that runs at the next matching I/O operation.
 #[derive(Clone, Default)]
 struct Trap(Arc<Mutex<Option<(Moment, Hook)>>>);
 
@@ -44,11 +44,11 @@ impl Trap {
 
 impl fmt::Debug for Trap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Trap")
+        f.write_str("HookSlot")
     }
 }
 
-/// A file system with a trap.
+/// A file system wrapper that runs a hook during I/O.
 #[derive(Clone, Debug)]
 struct TrappedFs {
     inner: SimFs,
@@ -121,7 +121,8 @@ impl File for TrappedFile {
     }
 }
 
-/// What may happen to region 1, which has the entries 1 to 6 and a state in the oldest segment.
+/// Returns the concurrent changes to test on region 1, which has entries 1 to 6 and a state in the
+/// oldest segment.
 fn changes() -> Vec<Vec<Op>> {
     let region = 1;
     vec![
@@ -147,7 +148,7 @@ fn what_changes_while_it_is_written_again_stays_changed() {
     }
 }
 
-/// Fills a log until region 1 is written again, and applies `ops` just then.
+/// Fills a log until region 1 gets rewritten, and appends `ops` at the given point of the rewrite.
 fn rewrite(moment: Moment, ops: &[Op]) {
     let fs = SimFs::new();
     let trap = Trap::default();
@@ -171,7 +172,7 @@ fn rewrite(moment: Moment, ops: &[Op]) {
     while !done.load(Ordering::Relaxed) {
         let (log, ops, done) = (log.clone(), ops.to_vec(), done.clone());
         let hook = move || {
-            // Other syncs come first: of footers, of a spare.
+            // Skip the fsyncs of footers and spares that precede the rewrite.
             if moment == Moment::Read || 0 < log.statistics().rewritten_bytes {
                 log.append(batch(&ops)).unwrap();
                 done.store(true, Ordering::Relaxed);

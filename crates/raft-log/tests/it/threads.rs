@@ -1,4 +1,4 @@
-//! Readers and appenders beside the writer, whose segments are freed and used again under their feet.
+//! Runs readers and appenders concurrently with the writer while it frees and recycles segments.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use crate::model::{Model, batch, open, small};
 
 const READERS: u64 = 3;
 
-/// The only data that the entry at `index` ever has.
+/// Returns the deterministic payload for the entry at `index` in `region`.
 fn data(region: u64, index: u64) -> Bytes {
     Bytes::from(format!("entry {index} of region {region}, and some more"))
 }
@@ -35,9 +35,9 @@ fn read_at_random(log: &RaftLog, done: &AtomicBool, seed: u64) -> u64 {
                 }
                 read += entries.len() as u64;
             }
-            // The log went on meanwhile.
+            // The log was compacted after the bounds were read.
             Err(Error::Compacted { .. }) => {}
-            Err(error) => panic!("{error}"),
+            Err(error) => panic!("unexpected read error: {error}"),
         }
     }
     read
@@ -46,7 +46,7 @@ fn read_at_random(log: &RaftLog, done: &AtomicBool, seed: u64) -> u64 {
 #[test]
 fn readers_get_what_was_appended_however_segments_come_and_go() {
     let fs = SimFs::new();
-    // Nothing stays in memory: every read goes to a file.
+    // Disable the cache so that reads go to the segment files.
     let options = Options { cache_bytes: 0, ..small() };
     let (log, mut writer) = open(&fs, &options).unwrap();
     let done = Arc::new(AtomicBool::new(false));
@@ -59,7 +59,7 @@ fn readers_get_what_was_appended_however_segments_come_and_go() {
     for index in 1..=2000 {
         let mut batch = LogBatch::new();
         for region in 1..4 {
-            // Region 3 goes on rarely: what it has is written again.
+            // Region 3 advances slowly, so its entries must be rewritten.
             let index = if region == 3 { index / 50 } else { index };
             if log.bounds(region).map_or(0, |bounds| bounds.last_index) < index {
                 let data = data(region, index);
@@ -89,11 +89,11 @@ fn what_changes_while_it_is_written_again_stays_changed() {
         let (log, done, passes) = (log.clone(), done.clone(), passes.clone());
         task::spawn("appender", move || {
             let (mut rng, mut model) = (Rng::new(1), Model::default());
-            // As many as it takes for the two to meet.
+            // Keep appending until at least one rewrite has run concurrently.
             let mut appends = 0;
             while appends < 4000 || (appends < 400_000 && log.statistics().rewritten_bytes == 0) {
                 appends += 1;
-                // The writer keeps up, however the threads are scheduled.
+                // Wait for the writer, so that it keeps up under any thread scheduling.
                 while passes.load(Ordering::Relaxed) < appends / 20 {
                     thread::yield_now();
                 }
@@ -140,7 +140,7 @@ fn appends_of_many_threads_are_all_there_in_the_order_of_their_tickets() {
             .unwrap()
         })
         .collect();
-    // While the others append.
+    // Sync and run maintenance while the other threads append.
     for _ in 0..100 {
         writer.sync().unwrap();
         writer.maintain(1000).unwrap();
