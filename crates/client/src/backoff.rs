@@ -1,33 +1,35 @@
-//! How long to wait before the next try.
+//! Exponential backoff with jitter.
 //!
-//! Each kind of obstacle has a curve of its own: the wait doubles from a first value up to a cap. Half of each wait
-//! is fixed and half is drawn, so that clients that failed together do not come back together. There is no limit on
-//! the number of tries here: the caller has a deadline, and gives up when the next wait would end behind it.
+//! Each [`BackoffReason`] has its own schedule, in which the delay doubles from a base value up to
+//! a cap. Half of each delay is fixed and half is random, so that clients that fail together do not
+//! retry together. The number of attempts is not limited here. The caller gives up when the next
+//! delay would end after its deadline.
 //!
-//! The random numbers come from a seed, not from the machine: the simulator replays every wait.
+//! Jitter comes from a seeded generator, so that the simulator can reproduce every delay.
 
 use std::time::Duration;
 
-/// What stands in the way.
+/// The reason for a retry, which selects the backoff schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The route was wrong and is known better now. The first retry goes out at once.
+    /// The cached route was stale and has been updated or invalidated. The first retry is
+    /// immediate.
     Route,
-    /// Nobody leads the region at the moment; an election takes about a second.
+    /// The region has no leader. An election takes about a second.
     NoLeader,
-    /// The store has too much to do.
+    /// The store is overloaded.
     Busy,
-    /// The store cannot be reached.
+    /// The store is unreachable.
     Store,
-    /// The scheduler cannot be reached, or does not know the answer yet.
+    /// The scheduler is unreachable, or does not have the requested route yet.
     Scheduler,
-    /// Another transaction has the key.
+    /// The key is locked by another transaction.
     Lock,
-    /// Another transaction was first; a newer timestamp helps. The first retry goes out at once.
+    /// A write conflict that a newer timestamp can resolve. The first retry is immediate.
     Conflict,
 }
 
-/// First wait and cap of an obstacle, in milliseconds.
+/// The base delay and the cap for each `BackoffReason`, in milliseconds.
 const CURVES: [(u64, u64); 7] = [
     (2, 500),    // Route
     (20, 500),   // NoLeader
@@ -38,7 +40,7 @@ const CURVES: [(u64, u64); 7] = [
     (2, 500),    // Conflict
 ];
 
-/// The waits of one request.
+/// The backoff state of one request. Attempts are counted separately for each reason.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     tries: [u32; CURVES.len()],
@@ -46,19 +48,20 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// No try has failed yet. Requests with different seeds wait differently.
+    /// Creates a backoff with no failed attempts. `seed` determines the jitter.
     pub fn new(seed: u64) -> Backoff {
         Backoff { tries: [0; CURVES.len()], random: seed }
     }
 
-    /// How long to wait now; zero is "not at all".
+    /// Records a failed attempt and returns the delay before the next one. Zero means retry
+    /// immediately.
     pub fn next(&mut self, obstacle: Obstacle) -> Duration {
         let tries = &mut self.tries[obstacle as usize];
         let (first, cap) = CURVES[obstacle as usize];
         let before = *tries;
         *tries = tries.saturating_add(1);
-        // A corrected route or timestamp deserves one free try, no more: a store that always answers "not here" must not be
-        // asked in a tight loop.
+        // Only the first retry with a corrected route or timestamp is immediate. Otherwise a store
+        // that keeps returning region errors would be retried in a tight loop.
         let doublings = match (obstacle, before) {
             (Obstacle::Route | Obstacle::Conflict, 0) => return Duration::ZERO,
             (Obstacle::Route | Obstacle::Conflict, n) => n - 1,
@@ -69,13 +72,14 @@ impl Backoff {
         Duration::from_micros(full / 2 + drawn)
     }
 
-    /// A seed for a request that grows out of this one.
+    /// Returns a seed for the backoff of a request derived from this one.
     pub fn fork(&mut self) -> u64 {
         splitmix64(&mut self.random)
     }
 }
 
-/// The next number of Steele, Lea and Flood's generator: 64 bits of state, every seed is as good as another.
+/// Returns the next value of the SplitMix64 generator (Steele, Lea and Flood). Any 64-bit state is
+/// a valid seed.
 pub(crate) fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
@@ -112,7 +116,7 @@ mod tests {
                 let wait = backoff.next(obstacle);
                 assert!(
                     full / 2 <= wait && wait <= full,
-                    "{obstacle:?} try {i}: {wait:?} of {full:?}"
+                    "{obstacle:?} attempt {i}: delay {wait:?} is not between half of {full:?} and all of it"
                 );
             }
         }

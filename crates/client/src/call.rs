@@ -1,18 +1,21 @@
-//! One operation of a user, from its first request to its result, as a step machine.
+//! The state machine that runs one user operation, from its first request to its result.
 //!
-//! A call consists of pieces. A piece is one request that fits into one region, at any moment in exactly one place:
-//! in the queue, at a store, at the scheduler, or waiting. So whoever drives a call ([`Call::step`]) answers every
-//! output but `Done` with exactly one input, and the call ends when no piece is left.
+//! A call is split into sub-requests, each of which targets one region. At any time a sub-request
+//! is either queued, in flight to a store, in flight to the scheduler, or backing off. The driver
+//! ([`Call::step`]) must respond to every output except `Done` with exactly one input. The call
+//! ends when no sub-request is left.
 //!
 //! Invariants:
-//! 1. A write that may have been executed is only sent again if its [`Effect`] allows it and the caller wants it. If it
-//!    then fails in any way, the result is [`Error::Undetermined`]: the first sending may still take effect.
-//! 2. No piece outlives the call's time. A wait that would end behind it is not begun.
+//! 1. A write that may have been executed is retried only if both its [`Effect`] and the caller's
+//!    options allow it. If the retry fails in any way, the result is [`Error::Undetermined`],
+//!    because the first attempt may still take effect.
+//! 2. No sub-request outlives the call's deadline. A backoff that would end after the deadline is
+//!    not started.
 //! 3. After `Done` there are no more outputs, and inputs are ignored.
 //!
-//! Sending a write again is safe in what it leaves behind, not in when: the first sending may be stuck somewhere and
-//! take effect after the second was answered, over the value of another writer who came in between. TiKV's own
-//! clients live with that; who cannot, chooses [`AmbiguousWrites::Report`].
+//! Retrying an idempotent write is not linearizable. The first attempt may be delayed and take
+//! effect after the retry has succeeded, overwriting a value that another client wrote in between.
+//! TiKV's own clients accept this risk. Use [`AmbiguousWrites::Report`] to avoid it.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -30,24 +33,26 @@ use crate::{
     },
 };
 
-/// What happens to an idempotent write that got no answer.
+/// How to handle an idempotent write that was sent but received no response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AmbiguousWrites {
-    /// It is sent again.
+    /// Retry the write.
     #[default]
     Retry,
-    /// It is reported as [`Error::Undetermined`]. For histories that a checker judges.
+    /// Return [`Error::Undetermined`]. Use this when the history must be linearizable, for example
+    /// for a checker.
     Report,
 }
 
-/// How patient a call is.
+/// The timeouts and retry policy of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallOptions {
-    /// How long it may take, retries included.
+    /// The timeout for the whole call, including retries.
     pub timeout: Duration,
-    /// How long one store may take to answer before another way is tried.
+    /// The timeout for a single request to a store, after which the request counts as failed and
+    /// may be retried.
     pub attempt: Duration,
-    /// What happens to an idempotent write that got no answer.
+    /// How to handle an idempotent write that received no response.
     pub ambiguous_writes: AmbiguousWrites,
 }
 
@@ -61,78 +66,79 @@ impl Default for CallOptions {
     }
 }
 
-/// Which piece of a call an output or input is about.
+/// Identifies the sub-request of a call that an input or output refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PieceId(usize);
 
-/// What happened.
+/// An event that the driver passes to [`Call::step`].
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Begin. The first input, once.
+    /// Starts the call. Must be the first input, and must be passed only once.
     Start,
-    /// A store answered.
+    /// A store responded to [`Output::Send`].
     Reply(PieceId, Reply),
-    /// A store did not answer.
+    /// An [`Output::Send`] request could not be sent or received no response.
     Failed(PieceId, Failure),
-    /// The scheduler answered, or failed to.
+    /// The result of an [`Output::Ask`] query to the scheduler.
     Route(PieceId, RouteReply),
-    /// A wait is over.
+    /// An [`Output::Wait`] timer expired.
     Timer(PieceId),
 }
 
-/// What to do.
+/// An action that the driver must perform for a [`Call`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Send a request to a store; report `NoAnswer` after `timeout`.
+    /// Send a request to a store. Report [`Failure::NoAnswer`] if there is no response within
+    /// `timeout`.
     Send {
-        /// The piece.
+        /// The sub-request id to pass back with the result.
         piece: PieceId,
-        /// Where to.
+        /// The destination store and region.
         target: Target,
-        /// What.
+        /// The request to send.
         request: Request,
-        /// How long to wait for the answer.
+        /// How long to wait for the response.
         timeout: Duration,
     },
-    /// Ask the scheduler; report an error after `timeout`.
+    /// Query the scheduler for a route. Report an error if there is no response within `timeout`.
     Ask {
-        /// The piece.
+        /// The sub-request id to pass back with the result.
         piece: PieceId,
-        /// What.
+        /// The route query to send.
         question: Question,
-        /// How long to wait for the answer.
+        /// How long to wait for the response.
         timeout: Duration,
     },
-    /// Come back with `Timer` after so long.
+    /// Start a timer, and pass [`Input::Timer`] when it expires.
     Wait {
-        /// The piece.
+        /// The sub-request id to pass back when the timer expires.
         piece: PieceId,
-        /// How long.
+        /// How long to wait.
         duration: Duration,
     },
-    /// The call is over.
+    /// The call has finished with this result.
     Done(Result<Answer, Error>),
 }
 
-/// A request for one region, with what happened to it so far.
+/// A request for one region, together with its retry state.
 #[derive(Debug)]
 struct Piece {
-    /// What is to be done, in request keys.
+    /// The remaining work, expressed in request keys.
     request: Request,
-    /// What was sent last and where, while an answer is expected.
+    /// The in-flight request and its target, if any.
     sent: Option<Sent>,
-    /// Pairs that a scan asks for at once.
+    /// The maximum number of pairs per scan request.
     page: usize,
     backoff: Backoff,
-    /// The first thing that went wrong.
+    /// The first error, which is reported if the call times out.
     first_error: Option<Error>,
-    /// Why an earlier sending of this write may have been executed.
+    /// Set, with the reason, if an earlier attempt of this write may have been executed.
     maybe_executed: Option<String>,
-    /// A store may have seen it before.
+    /// Whether a store may have received an earlier attempt.
     is_retry: bool,
-    /// Questions since the last sending: more than a few, and the answers do not help.
+    /// The number of route queries since the last send. See `ROUTE_QUERIES_MAX`.
     questions: u32,
-    /// The last question.
+    /// The most recent route query.
     asked: Option<Question>,
 }
 
@@ -142,7 +148,9 @@ struct Sent {
     target: Target,
 }
 
-/// A region, the store of its leader and the store's address are three questions, and the region may change meanwhile.
+/// The maximum number of consecutive route queries before backing off. Resolving a region, its
+/// leader's store and the store's address can take three queries, and the region may change in the
+/// meantime.
 const QUESTIONS_MAX: u32 = 6;
 
 impl Piece {
@@ -160,7 +168,8 @@ impl Piece {
         }
     }
 
-    /// The part of a batch that belongs elsewhere; it shares this piece's past.
+    /// Creates a sub-request for keys split off from this batch. It inherits this sub-request's
+    /// retry history.
     fn rest(&mut self, request: Request) -> Piece {
         Piece {
             first_error: self.first_error.clone(),
@@ -171,18 +180,18 @@ impl Piece {
     }
 }
 
-/// One operation on its way.
+/// The state machine for one user operation.
 #[derive(Debug)]
 pub struct Call {
     layout: KeyLayout,
     options: CallOptions,
     operation: Operation,
     effect: Effect,
-    /// Until the start: what the user asked.
+    /// The user's request. Taken when the call starts.
     request: Option<Request>,
     started: Duration,
     deadline: Duration,
-    /// Pieces that are under way; a free slot is used again.
+    /// The in-flight sub-requests, indexed by `SubRequestId`. Free slots are reused.
     pieces: Vec<Option<Piece>>,
     under_way: usize,
     queue: VecDeque<Piece>,
@@ -192,7 +201,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// An operation with user keys. The seed decides how waits are spread, nothing else.
+    /// Creates a call for `request`, which contains user keys. `seed` only affects backoff jitter.
     pub fn new(request: Request, layout: KeyLayout, options: CallOptions, seed: u64) -> Call {
         Call {
             layout,
@@ -211,7 +220,8 @@ impl Call {
         }
     }
 
-    /// Takes in what happened at `now` (a monotonic reading) and appends what to do to `outputs`.
+    /// Processes `input` at the monotonic time `now`, and appends the resulting actions to
+    /// `outputs`.
     pub fn step(
         &mut self,
         now: Duration,
@@ -236,7 +246,7 @@ impl Call {
         if self.under_way == 0 {
             let who = "this client".to_owned();
             let answer =
-                self.merge.finish().ok_or(Error::BadAnswer { who, what: "nothing".to_owned() });
+                self.merge.finish().ok_or(Error::BadAnswer { who, what: "the call finished without a result".to_owned() });
             self.finish(answer, outputs);
         }
     }
@@ -259,7 +269,7 @@ impl Call {
         Ok(())
     }
 
-    /// Sets waiting pieces off, as many as may be under way.
+    /// Dispatches queued sub-requests, up to the concurrency limit.
     fn fill(&mut self, turn: &mut Turn<'_>) -> Result<(), Error> {
         while self.under_way < limits::CLIENT_REQUESTS_MAX {
             let Some(piece) = self.queue.pop_front() else { break };
@@ -274,7 +284,7 @@ impl Call {
         Ok(())
     }
 
-    /// Sends a piece where it belongs, or asks where that is.
+    /// Sends a sub-request to its region, or queries the scheduler if the route is not cached.
     fn place(&mut self, id: PieceId, turn: &mut Turn<'_>) -> Result<(), Error> {
         let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return Ok(()) };
         let left = self.deadline.saturating_sub(turn.now);
@@ -291,14 +301,15 @@ impl Call {
             Located::At(location) => location,
             Located::Ask(_) if piece.questions >= QUESTIONS_MAX => {
                 piece.questions = 0;
-                let message = "its answers about regions do not fit together".to_owned();
+                let message = "inconsistent region routes".to_owned();
                 let error = Error::Scheduler { code: Code::RegionNotFound, message };
                 return self.wait(id, Obstacle::Scheduler, Duration::ZERO, error, turn);
             }
             Located::Ask(question) => {
                 piece.questions += 1;
                 let question = match question {
-                    // The last answer to that did not help: the region that it should lie before is gone.
+                    // The same query did not help last time, so the region that started at `end` no
+                    // longer exists. Look up the region that contains `end` instead.
                     Question::RegionBefore(end)
                         if piece.asked == Some(Question::RegionBefore(end.clone())) =>
                     {
@@ -351,7 +362,8 @@ impl Call {
                     turn.cache.confirm(sent.target.context.region_id, sent.target.store);
                 }
                 match next {
-                    // The walk got further: what stood in the way of the last step is no matter any more.
+                    // The range operation made progress, so reset the retry state for its next
+                    // step.
                     Some(request) => {
                         *piece =
                             Piece { page: piece.page, ..Piece::new(request, piece.backoff.fork()) };
@@ -391,7 +403,7 @@ impl Call {
             StoreError::Nonsense(what) => {
                 let who = format!("store {} at {}", sent.target.store, sent.target.address);
                 let error = Error::BadAnswer { who, what };
-                // Whatever it is that answers there, it has had the request.
+                // The server received the request, so a write may have been executed.
                 return Err(match self.effect {
                     Effect::Read => error,
                     Effect::Idempotent | Effect::Once | Effect::Decides => {
@@ -416,8 +428,9 @@ impl Call {
         self.wait(id, Obstacle::Busy, Duration::ZERO, Error::Region(error), turn)
     }
 
-    /// A store refuses answers above its limit of bytes, which nobody can know before. Makes a read smaller; false if
-    /// it is as small as can be.
+    /// Shrinks a read that the store rejected, in case the response exceeded the store's size
+    /// limit. The client cannot know the response size in advance. Returns false if the request
+    /// cannot be made smaller.
     fn ask_for_less(&mut self, id: PieceId, sent: &Sent) -> bool {
         let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return false };
         match &sent.request {
@@ -494,7 +507,8 @@ impl Call {
         }
     }
 
-    /// Lets a piece wait for the end of an obstacle, at least `at_least`, and remembers why if nothing failed before.
+    /// Backs off for at least `at_least` before retrying a sub-request. Records `error` if it is
+    /// the sub-request's first error.
     fn wait(
         &mut self,
         id: PieceId,
@@ -510,14 +524,14 @@ impl Call {
             return Err(self.give_up(id, turn.now));
         }
         if duration.is_zero() {
-            // No deeper than this: only the first wait for a route is none.
+            // The recursion is bounded, because only the first route retry has no delay.
             return self.place(id, turn);
         }
         turn.outputs.push(Output::Wait { piece: id, duration });
         Ok(())
     }
 
-    /// The time is over.
+    /// Returns the error for a call that has reached its deadline.
     fn give_up(&mut self, id: PieceId, now: Duration) -> Error {
         let piece = self.pieces.get_mut(id.0).and_then(Option::as_mut);
         let (cause, maybe) =
@@ -531,7 +545,8 @@ impl Call {
         Error::Timeout { operation: self.operation.to_string(), after, cause: cause.map(Box::new) }
     }
 
-    /// A definite failure of this sending; an earlier one may have been executed all the same.
+    /// Returns `error` for a definite failure of this attempt, or `Undetermined` if an earlier
+    /// attempt may have been executed.
     fn failed(&mut self, id: PieceId, error: Error) -> Error {
         let maybe = self
             .pieces
@@ -539,7 +554,7 @@ impl Call {
             .and_then(Option::as_mut)
             .and_then(|piece| piece.maybe_executed.take());
         match maybe {
-            Some(reason) => self.undetermined(format!("{reason}; sent again: {error}")),
+            Some(reason) => self.undetermined(format!("{reason}; retry failed: {error}")),
             None => error,
         }
     }
@@ -549,14 +564,14 @@ impl Call {
     }
 }
 
-/// What a step may touch besides the call.
+/// The current time and the external state that one step can modify.
 struct Turn<'a> {
     now: Duration,
     cache: &'a mut RegionCache,
     outputs: &'a mut Vec<Output>,
 }
 
-/// The operation as errors name it. Written out only when there is an error.
+/// Describes the operation in error messages. It is formatted only if an error occurs.
 #[derive(Debug)]
 struct Operation {
     name: &'static str,

@@ -1,43 +1,47 @@
-//! Why an operation has no result.
+//! Client errors.
 //!
-//! A user does one of four things with an error: try again later, change the request, look at the data, or find out
-//! what happened to a write ([`Kind`]). Every error has a row in the catalogue ([`Error::code`]).
+//! [`Kind`] classifies an error by how the caller should react, such as retrying later or changing
+//! the request. Every error also has a code in the error catalogue ([`Error::code`]).
 //!
-//! [`Error::Undetermined`] is the one that must never be mistaken for a failure: the write may have taken effect, may
-//! not have, and for as long as the request is somewhere on its way may still do so.
+//! [`Error::Undetermined`] must never be treated as a failure. The write may or may not have taken
+//! effect, and it may still take effect as long as the request is in flight.
 
 use std::time::Duration;
 
 use types::{Bytes, Code, ErrorClass, RegionError, StoreId, TimeStamp, key::display};
 
-/// The result of an operation.
+/// The result of a client operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What a user can do about an error.
+/// The category of an [`Error`], which tells the caller how to react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Nobody answered, or only "not now": the same operation may succeed later.
+    /// The cluster is unreachable or temporarily unable to serve the request. A later retry may
+    /// succeed.
     Unavailable,
-    /// The operation was refused, and will be again.
+    /// The request was rejected. Retrying it unchanged will fail again.
     Refused,
     /// A write may or may not have taken effect.
     Undetermined,
-    /// The transaction lost against another one, and is over: the same in a new transaction may succeed.
+    /// The transaction conflicted with another one and has ended. Retrying in a new transaction may
+    /// succeed.
     Conflict,
-    /// Somebody breaks the protocol: a bug here or there.
+    /// A protocol violation, caused by a bug in the client or the server.
     Bug,
 }
 
-/// Why one scheduler address did not answer.
+/// The failure of one scheduler endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointFailure {
-    /// The address as the user gave it.
+    /// The endpoint address, as configured by the user.
     pub endpoint: String,
-    /// What happened, in a few words; with a code behind them, if it is not just that nobody is there.
+    /// A short description of the failure. It ends with an error code unless the endpoint was
+    /// simply unreachable.
     pub reason: String,
 }
 
-/// Splits `message [CODE]; try: remedy` into code and message.
+/// Extracts the code and the message from `message [CODE]; try: remedy`. Returns the whole text if
+/// it has no code.
 pub(crate) fn coded(text: &str) -> (Option<Code>, String) {
     let found = text.rfind(" [TK").and_then(|at| {
         let (code, _) = text[at + 2..].split_once(']')?;
@@ -49,131 +53,135 @@ pub(crate) fn coded(text: &str) -> (Option<Code>, String) {
     }
 }
 
-/// Why an operation has no result.
+/// An error returned by a client operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Every scheduler address failed, each for its own reason.
-    #[error("no scheduler answered: {}", list(.failures))]
+    /// The request failed on every scheduler endpoint.
+    #[error("scheduler unavailable: {}", list(.failures))]
     SchedulerUnreachable {
-        /// One for each address.
+        /// The failure of each endpoint.
         failures: Vec<EndpointFailure>,
     },
-    /// The scheduler answered with an error.
-    #[error("the scheduler says: {message}")]
+    /// The scheduler returned an error.
+    #[error("scheduler error: {message}")]
     Scheduler {
-        /// Which error.
+        /// The error code.
         code: Code,
-        /// In its words.
+        /// The scheduler's error message.
         message: String,
     },
-    /// A store did not answer.
-    #[error("store {store} at {address} did not answer: {}", coded(reason).1)]
+    /// A store could not be reached or did not respond.
+    #[error("store {store} at {address} is unreachable: {}", coded(reason).1)]
     StoreUnreachable {
-        /// Which store.
+        /// The store id.
         store: StoreId,
-        /// Where it should be.
+        /// The address that the client tried.
         address: String,
-        /// What happened, in a few words.
+        /// A short description of the failure.
         reason: String,
     },
-    /// A region did not take the request.
+    /// A store returned a region error.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// A store, or a check before anything was sent, refused the request.
+    /// The request was rejected by a store or by client-side validation.
     #[error("{message}")]
     Refused {
-        /// Which error.
+        /// The error code.
         code: Code,
-        /// What is wrong.
+        /// The reason for the rejection.
         message: String,
     },
-    /// The time of the operation was over. A write was certainly not executed; of a batch or range, a part may be.
-    #[error("{operation} not done after {after:?}{}", first(.cause))]
+    /// The operation timed out. A single write was definitely not executed, but a batch or range
+    /// operation may have been partially applied.
+    #[error("{operation} timed out after {after:?}{}", first(.cause))]
     Timeout {
-        /// What was asked.
+        /// A description of the operation.
         operation: String,
-        /// How long it was tried.
+        /// The time spent on the operation, including retries.
         after: Duration,
-        /// The first thing that went wrong; `None` if nothing did but time.
+        /// The first error that occurred, or `None` if there was none before the deadline.
         cause: Option<Box<Error>>,
     },
     /// The write may or may not have taken effect.
-    #[error("the outcome of {operation} is not known: {reason}")]
+    #[error("the outcome of {operation} is undetermined: {reason}")]
     Undetermined {
-        /// What was asked.
+        /// A description of the operation.
         operation: String,
-        /// What happened.
+        /// Why the outcome is unknown.
         reason: String,
     },
-    /// Another transaction committed a key since this one began.
+    /// Another transaction committed a write to the key after this transaction started.
     #[error(
-        "transaction {start_ts} conflicts: {} was written at {conflict_commit_ts}",
+        "write conflict in transaction {start_ts}: key {} was written at {conflict_commit_ts}",
         display(key)
     )]
     WriteConflict {
-        /// The transaction that lost.
+        /// The start timestamp of the transaction that failed.
         start_ts: TimeStamp,
-        /// When the other one committed.
+        /// The commit timestamp of the conflicting write.
         conflict_commit_ts: TimeStamp,
-        /// Which key.
+        /// The conflicting key.
         key: Bytes,
     },
-    /// A key that was to be inserted exists.
-    #[error("{} exists already", display(key))]
+    /// An insert failed because the key already exists.
+    #[error("key {} already exists", display(key))]
     KeyExists {
-        /// Which key.
+        /// The existing key.
         key: Bytes,
     },
-    /// The transaction waits for one that waits for it.
+    /// Waiting for a pessimistic lock would cause a deadlock.
     #[error(
-        "transaction {start_ts} waits for {} of transaction {lock_ts}, which waits for it",
+        "deadlock: transaction {start_ts} is waiting for key {}, locked by transaction {lock_ts}",
         display(key)
     )]
     Deadlock {
-        /// The transaction that was chosen to give way.
+        /// The start timestamp of the transaction that was chosen as the victim.
         start_ts: TimeStamp,
-        /// The transaction that has the key.
+        /// The start timestamp of the transaction that holds the lock.
         lock_ts: TimeStamp,
-        /// Which key.
+        /// The locked key.
         key: Bytes,
     },
-    /// The transaction was rolled back, by somebody who met its locks or because it could not be committed.
+    /// The transaction was rolled back, either because it could not commit or by another client
+    /// that resolved its locks.
     #[error("transaction {start_ts} was rolled back: {reason}")]
     Aborted {
-        /// The transaction.
+        /// The start timestamp of the transaction.
         start_ts: TimeStamp,
-        /// Why, as far as is known.
+        /// The reason for the rollback, if known.
         reason: String,
     },
-    /// A key is locked by a transaction that is still under way.
-    #[error("{} is locked by transaction {lock_ts}", display(key))]
+    /// The key is locked by a transaction that is still in progress.
+    #[error("key {} is locked by transaction {lock_ts}", display(key))]
     Locked {
-        /// The transaction that has it.
+        /// The start timestamp of the transaction that holds the lock.
         lock_ts: TimeStamp,
-        /// Which key.
+        /// The locked key.
         key: Bytes,
     },
-    /// An answer that makes no sense.
-    #[error("{who} answered something that makes no sense: {what}")]
+    /// A store or the scheduler sent an invalid response.
+    #[error("invalid response from {who}: {what}")]
     BadAnswer {
-        /// A store or the scheduler.
+        /// The sender of the response, such as a store or the scheduler.
         who: String,
-        /// What is wrong with it.
+        /// Why the response is invalid.
         what: String,
     },
 }
 
 impl Error {
-    /// A refusal of our own, before anything was sent.
+    /// Creates an [`Error::Refused`], typically for a request that fails client-side validation.
     pub fn refused(code: Code, message: impl Into<String>) -> Error {
         Error::Refused { code, message: message.into() }
     }
 
-    /// The row of the catalogue. A time-out has that of its first cause, because that is what can be mended.
+    /// Returns the error's catalogue code. A timeout has the code of its first cause, because that
+    /// is the problem to fix.
     pub fn code(&self) -> Code {
         match self {
             Error::SchedulerUnreachable { failures } => {
-                // What all of them say is the answer; one that is away may have had another.
+                // Use an endpoint's code only if all endpoints agree on it. An unreachable endpoint
+                // might have responded differently.
                 let mut codes = failures.iter().map(|failure| coded(&failure.reason).0);
                 let first = codes.next().flatten();
                 first
@@ -198,7 +206,7 @@ impl Error {
         }
     }
 
-    /// What a user can do about it.
+    /// Returns the error's category.
     pub fn kind(&self) -> Kind {
         match self {
             Error::Locked { .. } | Error::Timeout { .. } => Kind::Unavailable,
@@ -211,7 +219,8 @@ impl Error {
                 ErrorClass::Reroute | ErrorClass::BackOff => Kind::Unavailable,
                 ErrorClass::Conflict | ErrorClass::Invalid | ErrorClass::Fatal => Kind::Refused,
             },
-            // Nobody is there for now; or somebody is, and wants another certificate.
+            // The code distinguishes temporary outages from permanent errors, such as a rejected
+            // certificate.
             Error::SchedulerUnreachable { .. }
             | Error::StoreUnreachable { .. }
             | Error::Scheduler { .. }
@@ -224,38 +233,38 @@ impl Error {
         }
     }
 
-    /// Whether the same operation may be sent again without doing something twice, and may then succeed.
+    /// Returns whether the operation is safe to retry and may then succeed.
     pub fn is_retryable(&self) -> bool {
         self.kind() == Kind::Unavailable
     }
 
-    /// Why it happened, where that is known better than from the catalogue.
+    /// Returns an explanation of the error, if there is a more specific one than the catalogue's.
     pub fn cause(&self) -> Option<&'static str> {
         match self {
             Error::BadAnswer { .. } => {
-                Some("Client and server do not understand each other's protocol.")
+                Some("The client and the server use incompatible protocols.")
             }
             _ if self.is_leaderless() => Some(
-                "A scheduler is there, but none leads: an election needs more than half of the members.",
+                "The scheduler is reachable but has no leader. An election requires a majority of its members.",
             ),
             _ => None,
         }
     }
 
-    /// One thing to do about it.
+    /// Returns a suggested remedy.
     pub fn help(&self) -> &'static str {
         match self {
             Error::BadAnswer { .. } => {
-                "check that the address is a TiKV-compatible cluster, and report it with both versions"
+                "check that the address belongs to a TiKV-compatible cluster; if so, report a bug with the client and server versions"
             }
             _ if self.is_leaderless() => {
-                "start the other members again; only if their data are lost: tinykv recover scheduler"
+                "restart the other scheduler members; only if their data is lost, run: tinykv recover scheduler"
             }
             other => other.code().entry().remedy,
         }
     }
 
-    /// Whether a scheduler has answered, but only that it does not lead.
+    /// Returns whether all endpoints failed and at least one of them responded with "not leader".
     fn is_leaderless(&self) -> bool {
         match self {
             Error::SchedulerUnreachable { failures } => {
@@ -269,7 +278,7 @@ impl Error {
 
 fn list(failures: &[EndpointFailure]) -> String {
     if failures.is_empty() {
-        return "no address was given".to_owned();
+        return "no endpoints given".to_owned();
     }
     let failures: Vec<String> =
         failures.iter().map(|f| format!("{} {}", f.endpoint, coded(&f.reason).1)).collect();
@@ -277,7 +286,7 @@ fn list(failures: &[EndpointFailure]) -> String {
 }
 
 fn first(cause: &Option<Box<Error>>) -> String {
-    cause.as_ref().map_or_else(String::new, |cause| format!("; first: {cause}"))
+    cause.as_ref().map_or_else(String::new, |cause| format!("; first error: {cause}"))
 }
 
 #[cfg(test)]
@@ -298,7 +307,7 @@ mod tests {
         };
         assert_eq!(
             error.to_string(),
-            "put hello not done after 10s; first: store 1 at 127.0.0.1:20160 did not answer: refused"
+            "put hello timed out after 10s; first error: store 1 at 127.0.0.1:20160 is unreachable: refused"
         );
         assert_eq!((error.code(), error.kind()), (Code::StoreUnreachable, Kind::Unavailable));
         let error = Error::Timeout {
@@ -306,7 +315,7 @@ mod tests {
             after: Duration::from_millis(500),
             cause: None,
         };
-        assert_eq!(error.to_string(), "get a not done after 500ms");
+        assert_eq!(error.to_string(), "get a timed out after 500ms");
         assert_eq!(error.code(), Code::Timeout);
     }
 
@@ -324,7 +333,7 @@ mod tests {
         };
         assert_eq!(
             error.to_string(),
-            "no scheduler answered: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3s"
+            "scheduler unavailable: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3s"
         );
         assert!(error.is_retryable());
     }
@@ -338,10 +347,10 @@ mod tests {
             };
             Error::SchedulerUnreachable { failures: reasons.iter().map(failure).collect() }
         };
-        let tls = "speaks no TLS [TK2011]";
+        let tls = "does not support TLS [TK2011]";
         assert_eq!(error(&[tls, tls]).code(), Code::TlsMismatch);
         assert!(!error(&[tls]).is_retryable() && error(&[tls, "refused"]).is_retryable());
-        assert_eq!(error(&[tls]).to_string(), "no scheduler answered: h:1 speaks no TLS");
+        assert_eq!(error(&[tls]).to_string(), "scheduler unavailable: h:1 does not support TLS");
         assert_eq!(error(&[tls, "refused"]).code(), Code::SchedulerUnreachable);
         assert_eq!(error(&[]).code(), Code::SchedulerUnreachable);
     }
@@ -351,7 +360,7 @@ mod tests {
         for error in [
             Error::Undetermined {
                 operation: "put a".to_owned(),
-                reason: "the connection broke".to_owned(),
+                reason: "connection reset".to_owned(),
             },
             Error::Region(RegionError::Undetermined { reason: "the store stopped".to_owned() }),
         ] {
@@ -370,6 +379,6 @@ mod tests {
         };
         assert_eq!(failed(["refused", "refused"]).cause(), None);
         let alone = failed(["refused", "not leader"]);
-        assert!(alone.cause().is_some() && alone.help().starts_with("start the other members"));
+        assert!(alone.cause().is_some() && alone.help().starts_with("restart the other scheduler members"));
     }
 }

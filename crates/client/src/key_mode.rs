@@ -1,11 +1,12 @@
-//! How a user's key becomes the key of a request, and where the regions have it.
+//! Conversion between user keys, request keys and region keys.
 //!
-//! There are three forms of a key. The **user key** is what the application knows. The **request key** is what
-//! travels to the store: the user key itself, or in API V2 the user key behind `r` (raw) or `x` (transactional) and
-//! three bytes of keyspace id. The **region key** is the form that region bounds have: the request key itself in raw
-//! V1, its memcomparable encoding everywhere else.
+//! - The **user key** is the key that the application sees.
+//! - The **request key** is sent to the store. In API V1 it is the user key. In API V2 the user key
+//!   is prefixed with `r` (raw) or `x` (transactional) and a three-byte keyspace id.
+//! - The **region key** is the form used in region boundaries. In raw API V1 it is the request key.
+//!   Otherwise it is the memcomparable encoding of the request key.
 //!
-//! All three keep the order of user keys.
+//! All three forms sort in the same order.
 
 use types::{ApiMode, ApiVersion, Bytes, KeyMode, KeyRange, key};
 
@@ -15,34 +16,37 @@ const RAW_PREFIX: u8 = b'r';
 /// The first byte of transactional keys in API V2.
 const TXN_PREFIX: u8 = b'x';
 
-/// The keyspace that every cluster has.
+/// The id of the default keyspace, which exists in every cluster.
 pub const DEFAULT_KEYSPACE: u32 = 0;
 
-/// One more than the largest keyspace id: three bytes.
+/// The exclusive upper bound of keyspace ids, which are three bytes long.
 const KEYSPACE_END: u32 = 1 << 24;
 
-/// How keys are laid out in requests and regions.
+/// The encoding of user keys in requests and region boundaries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyLayout {
-    /// Raw keys of API V1, with or without time to live: every form is the user key.
+    /// Raw keys in API V1, with or without TTL. Request keys and region keys are identical to user
+    /// keys.
     #[default]
     RawV1,
-    /// Raw keys of one keyspace.
+    /// Raw keys in an API V2 keyspace.
     RawV2 {
-        /// Which; below 2^24.
+        /// The keyspace id. Must be less than 2^24.
         keyspace: u32,
     },
-    /// Transactional keys of API V1: requests have user keys, regions their encoding.
+    /// Transactional keys in API V1. Requests contain user keys, and region boundaries are
+    /// memcomparable-encoded.
     TxnV1,
-    /// Transactional keys of one keyspace.
+    /// Transactional keys in an API V2 keyspace.
     TxnV2 {
-        /// Which; below 2^24.
+        /// The keyspace id. Must be less than 2^24.
         keyspace: u32,
     },
 }
 
 impl KeyLayout {
-    /// The layout of raw keys in a cluster of this mode, keyspace `DEFAULT`.
+    /// Returns the raw key layout for a cluster in API mode `mode`. In V2 it uses the `DEFAULT`
+    /// keyspace.
     pub fn raw(mode: ApiMode) -> KeyLayout {
         match mode {
             ApiMode::V1 | ApiMode::V1Ttl => KeyLayout::RawV1,
@@ -50,8 +54,9 @@ impl KeyLayout {
         }
     }
 
-    /// The layout of transactional keys in a cluster of this mode, keyspace `DEFAULT`. A cluster of mode v1ttl has no
-    /// transactions, and says so when it is asked.
+    /// Returns the transactional key layout for a cluster in API mode `mode`. In V2 it uses the
+    /// `DEFAULT` keyspace. A cluster in mode v1ttl does not support transactions and rejects
+    /// transactional requests.
     pub fn txn(mode: ApiMode) -> KeyLayout {
         match mode {
             ApiMode::V1 | ApiMode::V1Ttl => KeyLayout::TxnV1,
@@ -59,7 +64,7 @@ impl KeyLayout {
         }
     }
 
-    /// The layout of one kind of keys in a keyspace of a v2 cluster.
+    /// Returns the layout of raw or transactional keys in the given keyspace of a V2 cluster.
     pub fn in_keyspace(kind: KeyMode, keyspace: u32) -> KeyLayout {
         match kind {
             KeyMode::Raw => KeyLayout::RawV2 { keyspace },
@@ -67,16 +72,17 @@ impl KeyLayout {
         }
     }
 
-    /// What requests say about their keys.
+    /// Returns the API version to set in the request context.
     pub fn api_version(self) -> ApiVersion {
         match self {
-            // Also with time to live: that is the store's business, and TiKV takes no other version for it.
+            // Requests use V1 even in mode v1ttl. TTL support is a store setting, and TiKV accepts
+            // no other request version for it.
             KeyLayout::RawV1 | KeyLayout::TxnV1 => ApiVersion::V1,
             KeyLayout::RawV2 { .. } | KeyLayout::TxnV2 { .. } => ApiVersion::V2,
         }
     }
 
-    /// The keyspace that requests name, if any.
+    /// Returns the keyspace id, or `None` in API V1.
     pub fn keyspace(self) -> Option<u32> {
         match self {
             KeyLayout::RawV1 | KeyLayout::TxnV1 => None,
@@ -84,7 +90,7 @@ impl KeyLayout {
         }
     }
 
-    /// What stands before the user key in requests.
+    /// Returns the prefix that is prepended to user keys in requests, if any.
     fn prefix(self) -> Option<[u8; 4]> {
         match self {
             KeyLayout::RawV1 | KeyLayout::TxnV1 => None,
@@ -93,7 +99,7 @@ impl KeyLayout {
         }
     }
 
-    /// The request key of a user key.
+    /// Converts a user key to a request key.
     pub fn request_key(self, user: Bytes) -> Bytes {
         match self.prefix() {
             None => user,
@@ -101,7 +107,7 @@ impl KeyLayout {
         }
     }
 
-    /// The user key of a request key; `None` if the key is not of this layout.
+    /// Converts a request key to a user key. Returns `None` if the key lacks this layout's prefix.
     pub fn user_key(self, request: &Bytes) -> Option<Bytes> {
         match self.prefix() {
             None => Some(request.clone()),
@@ -109,7 +115,8 @@ impl KeyLayout {
         }
     }
 
-    /// A range of request keys for a range of user keys. An end without bound stays inside the keyspace.
+    /// Converts a range of user keys to a range of request keys. In API V2, an unbounded end
+    /// becomes the end of the keyspace.
     pub fn request_range(self, user: KeyRange) -> KeyRange {
         match self.prefix() {
             None => user,
@@ -123,7 +130,8 @@ impl KeyLayout {
         }
     }
 
-    /// The region key of a request key. An empty end of a range has no region key.
+    /// Converts a request key to a region key. Do not pass the empty end key of an unbounded range,
+    /// which has no region key.
     pub fn region_key(self, request: &Bytes) -> Bytes {
         match self {
             KeyLayout::RawV1 => request.clone(),
@@ -133,7 +141,8 @@ impl KeyLayout {
         }
     }
 
-    /// The request key of a region's bound; empty bounds stay empty. `None`: no client of this layout made that bound.
+    /// Converts a region boundary to a request key. An empty boundary stays empty. Returns `None`
+    /// if the boundary is not validly encoded for this layout.
     pub fn request_bound(self, bound: &Bytes) -> Option<Bytes> {
         match self {
             KeyLayout::RawV1 => Some(bound.clone()),
@@ -143,9 +152,9 @@ impl KeyLayout {
     }
 }
 
-/// The kind of keys and the keyspace id.
+/// Builds an API V2 key prefix from the key mode byte and the keyspace id.
 fn prefix(kind: u8, keyspace: u32) -> [u8; 4] {
-    debug_assert!(keyspace < KEYSPACE_END, "a keyspace id has three bytes");
+    debug_assert!(keyspace < KEYSPACE_END, "keyspace id must fit in three bytes");
     let [_, a, b, c] = keyspace.to_be_bytes();
     [kind, a, b, c]
 }

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use types::{KeyMode, KeyRange, KeyspaceState};
 
-/// The name of keyspace 0, which every cluster has.
+/// The name of keyspace 0, which exists in every cluster.
 pub const DEFAULT_NAME: &str = "DEFAULT";
 
-/// The largest keyspace id. An id takes three bytes of each key.
+/// The largest keyspace id. The id is stored in three bytes of each key.
 pub const ID_MAX: u32 = (1 << 24) - 1;
 
-/// A keyspace, as the scheduler has registered it.
+/// The metadata of a keyspace that is registered with the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Keyspace {
@@ -29,13 +29,13 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// An enabled keyspace without settings.
+    /// Creates the metadata for an enabled keyspace with no settings.
     pub fn new(id: u32, name: impl Into<String>) -> Keyspace {
         Keyspace { id, name: name.into(), state: KeyspaceState::Enabled, config: BTreeMap::new() }
     }
 }
 
-/// The ranges of request keys in which a v2 cluster accepts data of this kind, in order.
+/// Returns the sorted ranges of request keys in which a v2 cluster accepts data of key mode `kind`.
 pub fn data_ranges(kind: KeyMode) -> Vec<KeyRange> {
     let first_bytes: &[u8] = match kind {
         KeyMode::Raw => b"r",
@@ -44,7 +44,7 @@ pub fn data_ranges(kind: KeyMode) -> Vec<KeyRange> {
     first_bytes.iter().map(|&first| KeyRange::new(vec![first], vec![first + 1])).collect()
 }
 
-/// The API version that a v2 cluster requires of a request for `key`.
+/// Returns the API version that a v2 cluster requires in a request for `key`.
 #[cfg(feature = "grpc")]
 pub(crate) fn api_version(key: &[u8]) -> types::ApiVersion {
     match key.first() {

@@ -1,18 +1,25 @@
-//! The client: which store has a key, what to send there, and what to do when the answer is "not here, not now".
+//! The tinykv client. It routes requests to regions, retries them with backoff, and runs
+//! transactions.
 //!
-//! The logic is pure and drives nothing: a [`Call`] is one operation of a user, from its first request to its result.
-//! It is a step machine. Inputs are the start, the answer of a store, a failure, the answer of the scheduler, and the
-//! end of a wait; outputs are "send this to that store", "ask the scheduler", "wait", and "done". What a call learns
-//! about routes stays in the [`RegionCache`], which all calls of a client share. The gRPC driver (feature `grpc`,
-//! module [`shell`]) and the simulator perform the same outputs.
+//! Applications start with [`Client`] (feature `grpc`), which provides a [`RawClient`] and a
+//! [`TxnClient`].
+//!
+//! The routing and retry logic does no I/O. A [`Call`] is a state machine for one user operation,
+//! from its first request to its result. Its inputs are store responses, transport failures,
+//! scheduler responses and timers. Its outputs tell a driver to send a request, query the
+//! scheduler, wait, or return the result. All calls of a client share one [`RegionCache`]. The gRPC
+//! driver (module [`shell`]) and the simulator execute the same outputs.
 //!
 //! Invariants:
-//! 1. A write that may have been executed is never sent again unless it may happen twice ([`request::Effect`]), and
-//!    if its fate stays unknown the result is [`Error::Undetermined`], never a plain failure.
-//! 2. Every loop is bounded by the time of the call, and every retry but the first waits ([`backoff`]).
-//! 3. The error of a call that ran out of time carries the first cause, not the last symptom.
+//! 1. A write that may have been executed is retried only if executing it twice is safe
+//!    ([`request::Effect`]). If its outcome remains unknown, the result is [`Error::Undetermined`],
+//!    never a definite failure.
+//! 2. Every retry loop is bounded by the call's deadline, and every retry after the first one backs
+//!    off ([`backoff`]).
+//! 3. A timeout error carries the first error that occurred, not the last.
 //!
-//! Cores (everything but `shell`) read no clock, draw no randomness and know no protobuf: time and seeds are inputs.
+//! The cores (all modules except `shell`) do not read a clock, use a system random source or depend
+//! on protobuf. Time and random seeds are passed in.
 #![forbid(unsafe_code)]
 
 pub mod backoff;

@@ -1,12 +1,12 @@
-//! Known bugs of clients that the feature `mutants` of crate `types` can bring back, each with what it breaks (T and a number:
-//! the catalogue of real bugs). The simulator of stores must find each.
+//! Client bugs that the `mutants` feature of the `types` crate can inject. The store simulator must
+//! detect each one. Tags such as T1 refer to the catalogue of real-world bugs.
 
-/// The name of each switch, and the promise that it breaks.
+/// The name of each mutant and the violation that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
     (
         "client_commits_half_prewritten",
-        "a transaction is committed in part by who met its lock (T1)",
+        "lock resolution commits a partially prewritten transaction (T1)",
     ),
-    ("client_doubt_is_failure", "what may be committed is reported as failed (T6)"),
-    ("client_passes_live_locks", "a read does not see what is committed below it (T3)"),
+    ("client_doubt_is_failure", "a commit with an undetermined outcome is reported as failed (T6)"),
+    ("client_passes_live_locks", "a read misses a write committed before its timestamp (T3)"),
 ];

@@ -1,13 +1,15 @@
-//! The plan of an operation: how it is cut into requests for single regions, and how their answers become one result.
+//! Splits an operation into per-region requests and merges their responses.
 //!
-//! Point operations are one request. Batches are sorted and cut at region bounds; their parts travel side by side.
-//! Ranges (scan, delete, checksum) walk from region to region, because where the next request starts is only known
-//! from the last answer. Commands of transactions have the same kinds of plan, in `txn/plan.rs`; they pass through here.
+//! A point operation is a single request. A batch is sorted and split at region boundaries, and its
+//! parts are sent concurrently. A range operation (scan, delete range, checksum) visits regions
+//! sequentially, because each response determines where the next request starts. Transactional
+//! commands pass through this module to `txn/plan.rs`, which handles them in the same way.
 //!
-//! Invariant of a walk: each answer moves it strictly forward, or ends it. Answers that would not (keys out of range
-//! or out of order) are nonsense, so a broken store cannot keep a client busy for ever.
+//! Invariant: every response either advances a range operation or ends it. A response with keys out
+//! of range or out of order is rejected as invalid, so a faulty store cannot make the client loop
+//! forever.
 //!
-//! Pure functions; who is asked and when is the business of `call.rs`.
+//! The functions here are pure. `call.rs` decides where and when to send requests.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,17 +24,18 @@ use crate::{
     },
 };
 
-/// The key by which the region of a request is found. Request keys.
+/// The request key used to look up a request's region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Anchor {
-    /// The region that contains it.
+    /// Selects the region that contains the key.
     At(Bytes),
-    /// The region with the greatest keys before it; empty is behind every key.
+    /// Selects the region that contains the keys immediately before this key. An empty key selects
+    /// the last region.
     Before(Bytes),
 }
 
-/// Checks a user's request and turns it into requests with request keys, each small enough to be sent. Nothing is cut
-/// at region bounds yet.
+/// Validates a user request, converts its keys to request keys, and splits it into requests within
+/// the batch size limits. Splitting at region boundaries happens later, in `fit`.
 pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request>> {
     let wrap = |user: Bytes| -> Result<Bytes> {
         check_key(&user)?;
@@ -60,7 +63,7 @@ pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request
             let mut last = BTreeMap::new();
             for Pair { key, value } in pairs {
                 check_value(&value)?;
-                last.insert(wrap(key)?, value); // the last value of a key counts
+                last.insert(wrap(key)?, value); // the last value for a duplicate key wins
             }
             let pairs = last.into_iter().map(|(key, value)| Pair { key, value }).collect();
             chunks(pairs, |pair| pair.key.len() + pair.value.len())
@@ -95,7 +98,7 @@ pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request
 pub(crate) fn check_key(key: &Bytes) -> Result<()> {
     if key.len() > limits::KEY_BYTES_MAX {
         let message =
-            format!("a key has {} bytes, at most {} are allowed", key.len(), limits::KEY_BYTES_MAX);
+            format!("key is too large: {} bytes, the limit is {}", key.len(), limits::KEY_BYTES_MAX);
         return Err(Error::refused(Code::KeyTooLarge, message));
     }
     Ok(())
@@ -104,7 +107,7 @@ pub(crate) fn check_key(key: &Bytes) -> Result<()> {
 pub(crate) fn check_value(value: &Bytes) -> Result<()> {
     if value.len() > limits::VALUE_BYTES_MAX {
         let message = format!(
-            "a value has {} bytes, at most {} are allowed",
+            "value is too large: {} bytes, the limit is {}",
             value.len(),
             limits::VALUE_BYTES_MAX
         );
@@ -120,7 +123,8 @@ fn sorted_keys(keys: Vec<Bytes>, wrap: impl Fn(Bytes) -> Result<Bytes>) -> Resul
     Ok(keys)
 }
 
-/// Cuts `items` into runs within the limits of one request. An item that exceeds them alone is a run of its own.
+/// Splits `items` into chunks that stay within the key count and byte limits of one request. An
+/// item that exceeds the byte limit gets its own chunk.
 pub fn chunks<T>(items: Vec<T>, size: impl Fn(&T) -> usize) -> impl Iterator<Item = Vec<T>> {
     let mut items = items.into_iter().peekable();
     std::iter::from_fn(move || {
@@ -136,7 +140,7 @@ pub fn chunks<T>(items: Vec<T>, size: impl Fn(&T) -> usize) -> impl Iterator<Ite
     })
 }
 
-/// By which key to look for the region of `request`.
+/// Returns the key used to look up the region for `request`.
 pub(crate) fn anchor(request: &Request) -> Anchor {
     let first = |key: Option<&Bytes>| Anchor::At(key.cloned().unwrap_or_default());
     match request {
@@ -157,8 +161,9 @@ pub(crate) fn anchor(request: &Request) -> Anchor {
     }
 }
 
-/// Narrows `request` to a region that contains its anchor, and a scan to `page` pairs. Returns what to send there and,
-/// of a batch, the rest, which belongs elsewhere.
+/// Restricts `request` to `region`, which must contain its routing key, and limits a scan to `page`
+/// pairs. Returns the request to send and, for a batch, a request with the keys that belong to
+/// other regions.
 pub(crate) fn fit(
     request: &Request,
     region: &KeyRange,
@@ -199,7 +204,8 @@ pub(crate) fn fit(
     Ok((part, rest))
 }
 
-/// Takes everything behind the items that are `here` out of the sorted `items`.
+/// Keeps the leading items that satisfy `in_region` and returns the rest, if any. `items` must be
+/// sorted.
 pub(crate) fn split<T>(items: &mut Vec<T>, here: impl Fn(&T) -> bool) -> Option<Vec<T>> {
     let rest = items.split_off(items.partition_point(here));
     (!rest.is_empty()).then_some(rest)
@@ -209,13 +215,14 @@ pub(crate) fn clamp(range: &KeyRange, region: &KeyRange, layout: KeyLayout) -> R
     let bound = |bound: &Bytes| {
         layout.request_bound(bound).ok_or_else(|| Error::BadAnswer {
             who: "the scheduler".to_owned(),
-            what: format!("region bound {} is not a memcomparable key", key::display(bound)),
+            what: format!("region boundary {} is not a memcomparable key", key::display(bound)),
         })
     };
     Ok(range.intersect(&KeyRange { start: bound(&region.start)?, end: bound(&region.end)? }))
 }
 
-/// Cuts a batch of reads in two, because its answer is larger than a store is willing to give. `None`: it cannot be cut.
+/// Splits a batch read whose response exceeds the store's size limit, and returns the second half.
+/// Returns `None` if the request cannot be split.
 pub(crate) fn halve(request: &mut Request) -> Option<Request> {
     match request {
         Request::BatchGet { cf, keys } if keys.len() > 1 => {
@@ -226,25 +233,25 @@ pub(crate) fn halve(request: &mut Request) -> Option<Request> {
     }
 }
 
-/// The answers so far.
+/// Accumulates the responses of a call into one result.
 #[derive(Debug)]
 pub(crate) enum Merge {
-    /// One request, one answer.
+    /// The response to a point operation.
     Single(Option<Answer>),
-    /// Values by user key, and the keys as the user gave them.
+    /// The keys of a batch get in the caller's order, and the values found so far by user key.
     Values { wanted: Vec<Bytes>, found: HashMap<Bytes, Bytes> },
-    /// Pairs in the order of the walk.
+    /// The pairs scanned so far, in scan order.
     Pairs(Vec<Pair>),
-    /// Nothing to remember.
+    /// A write that returns no data.
     Done,
-    /// Checksums of disjoint ranges.
+    /// The combined checksum of the disjoint ranges processed so far.
     Checksum(Checksum),
-    /// What a command of a transaction came to so far.
+    /// The merged responses to a transactional command.
     Txn(Option<Answered>),
 }
 
 impl Merge {
-    /// Before the first answer to `request`, which still has user keys.
+    /// Creates an empty accumulator for `request`, which must still contain user keys.
     pub(crate) fn new(request: &Request) -> Merge {
         match request {
             Request::Get { .. } | Request::Ttl { .. } | Request::CompareAndSwap { .. } => {
@@ -264,10 +271,11 @@ impl Merge {
         }
     }
 
-    /// Takes in the answer to `sent`, which was made from `request`. Returns what is left of a walk.
+    /// Merges the response to `sent`, which is the single-region part of `request`. For an
+    /// unfinished range operation, returns the request for the remaining range.
     ///
     /// # Errors
-    /// The answer makes no sense, with the reason.
+    /// Returns the reason if the response is invalid.
     pub(crate) fn absorb(
         &mut self,
         request: &Request,
@@ -295,7 +303,7 @@ impl Merge {
             (Merge::Pairs(merged), Request::Scan { range, limit, .. }, Answer::Pairs(pairs)) => {
                 let mut next = request.clone();
                 let Request::Scan { range: left, limit: wanted, direction, .. } = &mut next else {
-                    return Err("pairs for something that is no scan".to_owned());
+                    return Err("got pairs for a request that is not a scan".to_owned());
                 };
                 let goes_on = after_page((left, wanted, *direction), range, *limit, &pairs)?;
                 let next = goes_on.then_some(next);
@@ -323,16 +331,17 @@ impl Merge {
             ) => Ok(None),
             (Merge::Txn(merged), Request::Txn(sent), Answer::Txn(answered)) => {
                 let Request::Txn(command) = request else {
-                    return Err(format!("not an answer to {}", request.name()));
+                    return Err(format!("unexpected response type for {}", request.name()));
                 };
                 let next = plan::absorb(merged, command, sent, *answered, layout)?;
                 Ok(next.map(Request::Txn))
             }
-            (_, sent, _) => Err(format!("not an answer to {}", sent.name())),
+            (_, sent, _) => Err(format!("unexpected response type for {}", sent.name())),
         }
     }
 
-    /// The result, when nothing is left. `None`: a request was answered by nothing, which `absorb` rules out.
+    /// Returns the merged result after all requests have completed. Returns `None` if a point
+    /// operation has no response, which `absorb` rules out.
     pub(crate) fn finish(&mut self) -> Option<Answer> {
         match self {
             Merge::Single(answer) => answer.take(),
@@ -343,7 +352,7 @@ impl Merge {
             Merge::Pairs(pairs) => Some(Answer::Pairs(std::mem::take(pairs))),
             Merge::Done => Some(Answer::Done),
             Merge::Checksum(sum) => Some(Answer::Checksum(*sum)),
-            // Only a read can be of nothing.
+            // Only a read can be empty and complete without sending a request.
             Merge::Txn(merged) => {
                 let nothing = || Answered::ok(Reply::Pairs(Vec::new()));
                 Some(Answer::Txn(Box::new(merged.take().unwrap_or_else(nothing))))
@@ -355,10 +364,10 @@ impl Merge {
 pub(crate) fn user_key(request: &Bytes, layout: KeyLayout) -> Result<Bytes, String> {
     layout
         .user_key(request)
-        .ok_or_else(|| format!("key {} is outside of the keyspace", key::display(request)))
+        .ok_or_else(|| format!("key {} is outside the keyspace", key::display(request)))
 }
 
-/// What is left of a walk over a range when `done` is finished.
+/// Returns the request for the part of the range after `done`, or `None` if the range is finished.
 fn after_range(request: &Request, done: &KeyRange) -> Option<Request> {
     let mut next = request.clone();
     let (Request::DeleteRange { range, .. } | Request::Checksum { range }) = &mut next else {
@@ -371,10 +380,11 @@ fn after_range(request: &Request, done: &KeyRange) -> Option<Request> {
     Some(next)
 }
 
-/// Checks `pairs`, the answer to a scan of at most `page` pairs of `sent`.
+/// Validates `pairs`, the response to a scan of the range `sent` with limit `page`.
 ///
 /// # Errors
-/// There are too many, or they lie elsewhere, or are not in order.
+/// Returns an error if there are more than `page` pairs, or if keys are out of range or out of
+/// order.
 pub(crate) fn check_page(
     sent: &KeyRange,
     page: usize,
@@ -394,11 +404,11 @@ pub(crate) fn check_page(
     }
 }
 
-/// Takes what the region answered, `pairs` to a page of at most `page` pairs of `sent`, off what a scan is still to
-/// read: its range and limit. False if nothing is left.
+/// Advances a scan's remaining range and limit past `pairs`, the response to a scan of `sent` with
+/// limit `page`. Returns false if the scan is complete.
 ///
 /// # Errors
-/// As [`check_page`].
+/// Returns an error if [`check_page`] rejects the response.
 pub(crate) fn after_page(
     (range, limit, direction): (&mut KeyRange, &mut usize, Direction),
     sent: &KeyRange,
@@ -410,10 +420,11 @@ pub(crate) fn after_page(
     if *limit == 0 {
         return Ok(false);
     }
-    // Stores never cut an answer short: fewer pairs than asked for is the end of the region.
+    // Stores never truncate a response, so a short page means that the region is exhausted.
     match (direction, pairs.last().filter(|_| pairs.len() == page)) {
         (Direction::Forward, Some(last)) => range.start = [&last.key[..], &[0]].concat().into(),
-        // Nothing lies before the first key; and if that is the empty key, an empty end would mean "no bound".
+        // The scan has reached the start key. Stop here, because an empty start key would become an
+        // unbounded end.
         (Direction::Reverse, Some(last)) if last.key == range.start => return Ok(false),
         (Direction::Reverse, Some(last)) => range.end = last.key.clone(),
         (Direction::Forward, None) if sent.end == range.end => return Ok(false),

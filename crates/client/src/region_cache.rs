@@ -1,16 +1,19 @@
-//! What a client believes about the cluster: which region has a key, who leads it, and where stores are.
+//! A cache of region ranges, region leaders and store addresses.
 //!
-//! A belief may be wrong; every store checks it and says so. The one idea is that **newer knowledge wins and no
-//! knowledge is taken on faith**: a region comes in with its epoch and throws out what it overlaps, unless something
-//! that it overlaps is newer. The range that covers a key only ever changes together with a greater version, so
-//! comparing versions is right between different regions too.
+//! Entries may be stale. Stores validate every request and return a region error if its route is
+//! wrong. An inserted region evicts the regions that it overlaps, unless one of them has a newer
+//! epoch. The range that covers a key changes only together with a version increase, so versions
+//! are comparable across overlapping regions.
 //!
-//! What has failed is doubted, not forgotten: the scheduler is asked, any news replace it, and if nobody can say better it
-//! counts again ([`RegionCache::make_do`]). Stores serve on without a scheduler, and so must routes.
+//! An entry that fails is invalidated but not removed. The next lookup queries the scheduler, and
+//! any response replaces the entry. If the scheduler is unavailable, the entry is used again
+//! ([`RegionCache::fall_back`]). Stores keep serving without the scheduler, so routing must keep
+//! working too.
 //!
-//! Invariant: cached regions never overlap, and each has at least one peer that may lead.
+//! Invariant: cached regions never overlap, and each has at least one peer that can become leader.
 //!
-//! This is a core: it asks nobody. When it does not know, [`RegionCache::locate`] says whom to ask.
+//! The cache does no I/O. On a miss, [`RegionCache::locate`] returns the query to send to the
+//! scheduler.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -30,31 +33,32 @@ use crate::{
     request::{Question, Route, RouteReply, Target},
 };
 
-/// Where a key is.
+/// The result of a region cache lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Located {
-    /// In this region, whose peer on this store may answer.
+    /// A cache hit, with the region and the store to send the request to.
     At(Location),
-    /// Unknown.
+    /// A cache miss. The caller must send this query to the scheduler and pass the reply to
+    /// [`RegionCache::on_route`].
     Ask(Question),
 }
 
-/// A region and where to send requests for it.
+/// A region's key range and the target for its requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// Store, address and context; the API version is for the caller to set.
+    /// The store, its address and the request context. The caller must set the API version.
     pub target: Target,
-    /// What the region holds.
+    /// The region's key range, in region keys.
     pub range: KeyRange,
 }
 
-/// A region and who may lead it.
+/// A cached region and its presumed leader.
 #[derive(Debug)]
 struct Entry {
     region: Region,
-    /// Whom to ask: an index into `region.peers`.
+    /// The index in `region.peers` of the peer to send requests to.
     peer: usize,
-    /// How many peers in a row could not help.
+    /// The number of consecutive peers that failed.
     failed: usize,
     is_doubted: bool,
 }
@@ -64,7 +68,8 @@ impl Entry {
         &self.region.peers[self.peer]
     }
 
-    /// Turns to the next peer that may lead. False when all have been tried: the route itself is in doubt.
+    /// Switches to the next peer that can be leader. Returns false if all have been tried, in which
+    /// case the cached region is probably stale.
     fn try_next_peer(&mut self) -> bool {
         self.failed += 1;
         let peers = &self.region.peers;
@@ -80,11 +85,11 @@ impl Entry {
         let next = (1..=peers.len())
             .map(|step| (self.peer + step) % peers.len())
             .find(|&i| may_lead(&peers[i]));
-        self.peer = next.expect("a cached region has a peer that may lead");
+        self.peer = next.expect("cached region must have a non-learner peer");
     }
 }
 
-/// Where a store is.
+/// A cached store address.
 #[derive(Debug)]
 struct Address {
     address: Arc<str>,
@@ -95,7 +100,7 @@ fn may_lead(peer: &Peer) -> bool {
     peer.role != PeerRole::Learner
 }
 
-/// Regions by their keys and stores by their ids.
+/// Caches regions by key range and store addresses by store id.
 #[derive(Debug, Default)]
 pub struct RegionCache {
     regions: BTreeMap<Bytes, Entry>,
@@ -104,22 +109,22 @@ pub struct RegionCache {
 }
 
 impl RegionCache {
-    /// Knows nothing.
+    /// Creates an empty cache.
     pub fn new() -> RegionCache {
         RegionCache::default()
     }
 
-    /// How many regions it knows.
+    /// Returns the number of cached regions.
     pub fn len(&self) -> usize {
         self.regions.len()
     }
 
-    /// Whether it knows no region.
+    /// Returns whether no regions are cached.
     pub fn is_empty(&self) -> bool {
         self.regions.is_empty()
     }
 
-    /// Where `key` (in region form) is.
+    /// Looks up the region that contains the region key `key`.
     pub fn locate(&self, key: &[u8]) -> Located {
         let before =
             self.regions.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
@@ -131,7 +136,8 @@ impl RegionCache {
         }
     }
 
-    /// Where the greatest keys before `end` (in region form) are; an empty `end` is behind every key.
+    /// Looks up the region that contains the keys immediately before the region key `end`. An empty
+    /// `end` selects the last region.
     pub fn locate_before(&self, end: &[u8]) -> Located {
         let bound = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
         let before = self.regions.range::<[u8], _>((Bound::Unbounded, bound)).next_back();
@@ -144,10 +150,11 @@ impl RegionCache {
             }
         }
         if end.is_empty() {
-            // No key is that long, and none sorts behind it.
+            // This key sorts after every valid key, so it falls in the last region.
             return Located::Ask(Question::RegionOf(vec![0xff; limits::BOUND_BYTES_MAX].into()));
         }
-        // The scheduler finds regions by a key inside. `end` itself is inside, unless it is a region's first key.
+        // The scheduler looks up regions by a contained key. The wanted region contains `end`,
+        // unless `end` is the start key of the next region.
         let end = Bytes::copy_from_slice(end);
         Located::Ask(if self.regions.contains_key(&end) {
             Question::RegionBefore(end)
@@ -179,10 +186,11 @@ impl RegionCache {
         })
     }
 
-    /// Takes in the scheduler's reply to `question`.
+    /// Updates the cache with the scheduler's reply to `query`.
     ///
     /// # Errors
-    /// Why it does not help. After an error that may be retried, what was known before counts again.
+    /// Returns the scheduler's error, or [`Error::Scheduler`] if the route is missing or stale. If
+    /// the reply is a retryable error, the cache falls back to its invalidated entry.
     pub fn on_route(
         &mut self,
         question: Option<&Question>,
@@ -198,11 +206,11 @@ impl RegionCache {
             }
         };
         let (code, message) = match &route {
-            Route::NoRegion => (Code::RegionNotFound, "no region has that key".to_owned()),
-            Route::NoStore(store) => (Code::StoreUnreachable, format!("there is no store {store}")),
-            // What it knows about the region is older than what a store has told us.
+            Route::NoRegion => (Code::RegionNotFound, "no region found for the key".to_owned()),
+            Route::NoStore(store) => (Code::StoreUnreachable, format!("store {store} not found")),
+            // The scheduler's copy of the region is older than the one that a store sent us.
             Route::Region { region, .. } => {
-                (Code::EpochNotMatch, format!("region {} is not up to date", region.id))
+                (Code::EpochNotMatch, format!("region {} has a stale epoch", region.id))
             }
             Route::Store { store, .. } => {
                 (Code::StoreUnreachable, format!("store {store} has no address"))
@@ -211,7 +219,8 @@ impl RegionCache {
         if self.learn(route) { Ok(()) } else { Err(Error::Scheduler { code, message }) }
     }
 
-    /// Takes in what the scheduler said. False if it is of no use: nothing known, or older than what is known here.
+    /// Updates the cache with a route from the scheduler. Returns false if the region or store was
+    /// not found, or if [`RegionCache::insert`] rejects the region.
     pub fn learn(&mut self, route: Route) -> bool {
         match route {
             Route::Region { region, leader } => self.insert(region, leader),
@@ -222,7 +231,7 @@ impl RegionCache {
             }
             Route::NoRegion => false,
             Route::NoStore(store) => {
-                // Whoever lives there is gone; its regions have other peers, or newer epochs.
+                // The store was removed. Its regions now have other leaders or newer epochs.
                 self.addresses.remove(&store);
                 let led: Vec<RegionId> = self
                     .regions
@@ -236,8 +245,9 @@ impl RegionCache {
         }
     }
 
-    /// The scheduler can't answer `question` now. What was known before counts again, until it fails once more; a store
-    /// without a known address is passed over.
+    /// Falls back to cached data when the scheduler cannot serve `query`. The invalidated entry is
+    /// used again until it fails once more. If the query is for a store with no cached address, its
+    /// regions switch to their next peer.
     pub fn make_do(&mut self, question: &Question) {
         let before = match question {
             Question::Store(store) => {
@@ -260,7 +270,8 @@ impl RegionCache {
         }
     }
 
-    /// Takes in a region. False if it is older than a region that it overlaps, or nobody may lead it.
+    /// Inserts a region and evicts the regions that it overlaps. Returns false if a newer valid
+    /// entry overlaps it, or if it has no peer that can be leader.
     pub fn insert(&mut self, region: Region, leader: Option<StoreId>) -> bool {
         let Some(first) = region.peers.iter().position(may_lead) else { return false };
         let known = self.starts.get(&region.id).and_then(|start| self.regions.get(start));
@@ -281,7 +292,7 @@ impl RegionCache {
 
         let leader =
             leader.and_then(|leader| region.peers.iter().position(|peer| peer.store_id == leader));
-        // Without a leader in the news the old belief is as good as any, if it is about the same peers.
+        // If no leader is given and the peers are unchanged, keep the previously cached leader.
         let believed =
             || known.filter(|known| known.region.peers == region.peers).map(|known| known.peer);
         let peer = leader.or_else(believed).unwrap_or(first);
@@ -306,7 +317,7 @@ impl RegionCache {
         true
     }
 
-    /// Starts of the cached regions that have a key in common with `range`.
+    /// Returns the start keys of the cached regions that overlap `range`.
     fn overlapping(&self, range: &KeyRange) -> Vec<Bytes> {
         let inside =
             if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
@@ -320,8 +331,9 @@ impl RegionCache {
             .collect()
     }
 
-    /// A store refused a request that went to `target`. Says what the caller should wait for, and for how long at least;
-    /// `None`: no route will make it better.
+    /// Updates the cache after a request to `target` failed with a region error. Returns the
+    /// backoff reason and the minimum delay before retrying, or `None` if neither rerouting nor
+    /// waiting can fix the error.
     pub fn on_region_error(
         &mut self,
         target: &Target,
@@ -357,7 +369,8 @@ impl RegionCache {
         Some((obstacle, Duration::ZERO))
     }
 
-    /// `store` says that it does not lead `region`, and perhaps who does. Says what the caller should wait for.
+    /// Handles a `NotLeader` error from `store`, with an optional leader hint. Returns the backoff
+    /// reason.
     pub fn on_not_leader(
         &mut self,
         region: RegionId,
@@ -366,7 +379,7 @@ impl RegionCache {
     ) -> Obstacle {
         let Some(entry) = self.entry_mut(region) else { return Obstacle::Route };
         if entry.current().store_id != store {
-            return Obstacle::Route; // another request has learnt more meanwhile
+            return Obstacle::Route; // another request has already updated the entry
         }
         let Some(leader) = leader else {
             entry.is_doubted = !entry.try_next_peer();
@@ -382,17 +395,18 @@ impl RegionCache {
                 entry.peer = peer;
                 entry.failed = 0;
             }
-            // A leader that we do not know: the membership has changed.
+            // The leader is not among the cached peers, so there has been a conf change.
             None => entry.is_doubted = true,
         }
         Obstacle::Route
     }
 
-    /// `store` says that `region` has changed, and into what.
+    /// Handles an `EpochNotMatch` error from `store` by caching the `current` regions. Invalidates
+    /// `region` if none of them can be cached.
     pub fn on_epoch_not_match(&mut self, region: RegionId, store: StoreId, current: &[Region]) {
         let mut helped = false;
         for new in current {
-            // Whoever answers with the new epoch leads, as far as one can know.
+            // Assume that the store that reported the new epoch is the leader.
             let leader = new.peer_on(store).map(|peer| peer.store_id);
             helped |= self.insert(new.clone(), leader);
         }
@@ -401,9 +415,10 @@ impl RegionCache {
         }
     }
 
-    /// A request for `region` could not be brought to `store`, or got no answer.
+    /// Handles a request for `region` that could not be sent to `store` or received no response.
+    /// Invalidates the store's address and switches to the region's next peer.
     pub fn on_store_failure(&mut self, region: RegionId, store: StoreId) {
-        // It may have moved to another address.
+        // The store may have moved to another address.
         self.doubt_store(store);
         self.turn_away_from(region, store);
     }
@@ -415,7 +430,7 @@ impl RegionCache {
         }
     }
 
-    /// `store` has answered for `region`, after others had failed.
+    /// Resets the failure count of `region` after `store` has served a retried request.
     pub fn confirm(&mut self, region: RegionId, store: StoreId) {
         let Some(entry) = self.entry_mut(region) else { return };
         if entry.current().store_id == store {
@@ -423,14 +438,14 @@ impl RegionCache {
         }
     }
 
-    /// Another store answers at the address of this one.
+    /// Invalidates a store's cached address, so that the next lookup queries the scheduler.
     pub fn doubt_store(&mut self, store: StoreId) {
         if let Some(known) = self.addresses.get_mut(&store) {
             known.is_doubted = true;
         }
     }
 
-    /// What is known of a region was wrong.
+    /// Invalidates a cached region, so that the next lookup queries the scheduler.
     pub fn doubt(&mut self, region: RegionId) {
         if let Some(entry) = self.entry_mut(region) {
             entry.is_doubted = true;

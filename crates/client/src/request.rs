@@ -1,7 +1,7 @@
-//! What users ask and what stores answer, without protobuf.
+//! Request and response types, independent of protobuf.
 //!
-//! The same [`Request`] travels twice: from the user with user keys, and from a call to a store with the keys that the
-//! wire has (`key_mode.rs`) and narrowed to what one region holds.
+//! [`Request`] is used at two levels. The user passes it to a call with user keys. The call sends
+//! it to a store with request keys (see `key_mode.rs`), restricted to one region.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,162 +12,170 @@ use crate::{
     txn::command::{Answered, Command},
 };
 
-/// A key and its value.
+/// A key-value pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pair {
     /// The key.
     pub key: Bytes,
-    /// The value; empty in scans of keys only.
+    /// The value. Empty in key-only scans.
     pub value: Bytes,
 }
 
 impl Pair {
-    /// A pair.
+    /// Creates a key-value pair.
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Pair {
         Pair { key: key.into(), value: value.into() }
     }
 }
 
-/// A raw pair, and until when it lasts.
+/// A raw key-value pair with an optional expiry time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LastingPair {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// When it ends, in milliseconds since 1970; `None`: it never does.
+    /// The expiry time in milliseconds since the Unix epoch, or `None` if the pair never expires.
     pub expire_at_ms: Option<u64>,
 }
 
-/// Which end of a range comes first.
+/// The direction of a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Direction {
-    /// From the smallest key to the greatest.
+    /// Ascending key order.
     #[default]
     Forward,
-    /// From the greatest key to the smallest.
+    /// Descending key order.
     Reverse,
 }
 
-/// One raw operation, or one of the protocol of transactions.
+/// A raw operation or a transactional command.
 ///
-/// Times to live are in whole seconds; 0 is "for ever".
+/// TTLs are in whole seconds. A TTL of 0 means that the key never expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The value of a key. Answer: [`Answer::Value`].
+    /// Reads the value of a key. Returns [`Response::Value`].
     Get {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key to read.
         key: Bytes,
     },
-    /// The values of several keys. Answer: [`Answer::Pairs`], those that exist, in the order of the keys.
+    /// Reads several keys. Returns [`Response::Pairs`] with the keys that exist, in the order
+    /// requested.
     BatchGet {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The keys to read.
         keys: Vec<Bytes>,
     },
-    /// Sets a key. Answer: [`Answer::Done`].
+    /// Writes a key. Returns [`Response::Done`].
     Put {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key to write.
         key: Bytes,
-        /// To what.
+        /// The value to write.
         value: Bytes,
-        /// How long it lives.
+        /// The TTL in seconds, or 0 for no expiry.
         ttl_secs: u64,
     },
-    /// Sets several keys; the last value of a key counts. Atomic at most within one region: when it fails, part of
-    /// the pairs may be written. Answer: [`Answer::Done`].
+    /// Writes several keys. If a key appears more than once, its last value wins. The batch is
+    /// atomic at most within one region, so a failed batch may be partially written. Returns
+    /// [`Response::Done`].
     BatchPut {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which, to what.
+        /// The pairs to write.
         pairs: Vec<Pair>,
-        /// How long they live.
+        /// The TTL of all pairs in seconds, or 0 for no expiry.
         ttl_secs: u64,
     },
-    /// Removes a key, if it exists. Answer: [`Answer::Done`].
+    /// Deletes a key if it exists. Returns [`Response::Done`].
     Delete {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key to delete.
         key: Bytes,
     },
-    /// Removes several keys; as [`Request::BatchPut`] when it fails. Answer: [`Answer::Done`].
+    /// Deletes several keys. As with [`Request::BatchPut`], a failed batch may be partially
+    /// applied. Returns [`Response::Done`].
     BatchDelete {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The keys to delete.
         keys: Vec<Bytes>,
     },
-    /// Removes every key of a range, region by region. Answer: [`Answer::Done`].
+    /// Deletes all keys in a range, one region at a time. Returns [`Response::Done`].
     DeleteRange {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key range to delete.
         range: KeyRange,
     },
-    /// The pairs of a range, in order, each region at a moment of its own. Answer: [`Answer::Pairs`].
+    /// Scans a range in key order. Each region is read at a different time, so the result is not a
+    /// consistent snapshot. Returns [`Response::Pairs`].
     Scan {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key range to scan.
         range: KeyRange,
-        /// At most so many.
+        /// The maximum number of pairs to return.
         limit: usize,
-        /// Leaves the values out.
+        /// Whether to omit the values.
         keys_only: bool,
-        /// From which end.
+        /// The scan direction.
         direction: Direction,
     },
-    /// Sets a key if its value is the expected one. Answer: [`Answer::Swapped`].
+    /// Atomically writes a key if its current value equals `expected`. Returns
+    /// [`Response::Swapped`].
     CompareAndSwap {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key to compare and write.
         key: Bytes,
-        /// What must be there; `None`: nothing may be.
+        /// The expected value, or `None` if the key must not exist.
         expected: Option<Bytes>,
-        /// What is there afterwards; `None` deletes the key.
+        /// The new value, or `None` to delete the key.
         new: Option<Bytes>,
-        /// How long it lives.
+        /// The TTL of the new value in seconds, or 0 for no expiry.
         ttl_secs: u64,
     },
-    /// How long a key still lives. Answer: [`Answer::Ttl`].
+    /// Reads the remaining TTL of a key. Returns [`Response::Ttl`].
     Ttl {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// Which.
+        /// The key to look up.
         key: Bytes,
     },
-    /// A checksum over the pairs of a range, column family default. Answer: [`Answer::Checksum`].
+    /// Computes a checksum of a range in the default column family. Returns [`Response::Checksum`].
     Checksum {
-        /// Which.
+        /// The key range to checksum.
         range: KeyRange,
     },
-    /// What a transaction asks. Answer: [`Answer::Txn`].
+    /// Runs a transactional command. Returns [`Response::Txn`].
     Txn(Command),
 }
 
-/// What happens when a request is executed twice.
+/// The effect of executing a request twice, which determines whether it can be retried after a lost
+/// response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing is changed by it, or nothing that anybody who does not know its fate has to mind.
+    /// The request changes nothing, or its changes are harmless if the outcome is unknown. Always
+    /// safe to retry.
     Read,
-    /// A transaction may be decided by it. The second time changes nothing, whatever others do in between, and says
-    /// what the first time came to.
+    /// The request may commit or abort a transaction. A retry changes nothing, regardless of
+    /// concurrent writes, and reports the outcome of the first attempt.
     Decides,
-    /// The second time changes nothing, as long as nobody else writes the same keys in between.
+    /// A retry changes nothing, unless another client writes the same keys in between.
     Idempotent,
-    /// The second time may do something else, or answer something else.
+    /// The request must be executed at most once. A retry may have a different effect or a
+    /// different response.
     Once,
 }
 
 impl Request {
-    /// What happens when it is executed twice.
+    /// Returns the effect of executing this request twice.
     pub fn effect(&self) -> Effect {
         match self {
             Request::Get { .. }
@@ -185,7 +193,7 @@ impl Request {
         }
     }
 
-    /// The word for it in errors.
+    /// Returns the operation name used in error messages.
     pub fn name(&self) -> &'static str {
         match self {
             Request::Get { .. } => "get",
@@ -197,99 +205,101 @@ impl Request {
             Request::DeleteRange { .. } => "delete range",
             Request::Scan { .. } => "scan",
             Request::CompareAndSwap { .. } => "compare and swap",
-            Request::Ttl { .. } => "time to live",
+            Request::Ttl { .. } => "get TTL",
             Request::Checksum { .. } => "checksum",
             Request::Txn(command) => command.name(),
         }
     }
 }
 
-/// How long a key lives.
+/// The remaining time to live (TTL) of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeToLive {
-    /// There is no such key.
+    /// The key does not exist.
     NotFound,
-    /// It never expires.
+    /// The key never expires.
     Forever,
-    /// It expires in so many seconds, rounded up.
+    /// The key expires in this many seconds, rounded up.
     Seconds(u64),
 }
 
-/// A checksum over key-value pairs, equal for equal sets of pairs in whatever regions they lie.
+/// A checksum of a set of key-value pairs. It does not depend on how the pairs are divided into
+/// regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// CRC-64/XZ over key and value of each pair, combined by XOR. Keys as the wire has them.
+    /// The XOR of the CRC-64/XZ of each pair's key and value. Keys are request keys, including any
+    /// API V2 prefix.
     pub crc64_xor: u64,
-    /// How many pairs.
+    /// The number of pairs.
     pub pairs: u64,
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values in bytes.
     pub bytes: u64,
 }
 
-/// The result of a [`Request`].
+/// The response to a successful [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// A value; `None` if there is no such key.
+    /// The value of a key, or `None` if the key does not exist.
     Value(Option<Bytes>),
-    /// Pairs.
+    /// The pairs returned by a batch get or a scan.
     Pairs(Vec<Pair>),
-    /// It is done.
+    /// The write succeeded.
     Done,
-    /// Whether the value was the expected one, and what was there before.
+    /// The result of a compare-and-swap.
     Swapped {
-        /// Whether the new value is there now.
+        /// Whether the comparison succeeded and the new value was written.
         swapped: bool,
-        /// What was there.
+        /// The value before the operation, or `None` if the key did not exist.
         previous: Option<Bytes>,
     },
-    /// How long a key lives.
+    /// The remaining TTL of a key.
     Ttl(TimeToLive),
-    /// A checksum.
+    /// The checksum of a range.
     Checksum(Checksum),
-    /// What a command of a transaction came to.
+    /// The response to a transactional command.
     Txn(Box<Answered>),
 }
 
-/// Where a request goes: a store, and what the request says about the region it is meant for.
+/// The destination of a request: a store and a region on that store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The store.
+    /// The store id.
     pub store: StoreId,
-    /// Its address, `host:port`.
+    /// The store's address, as `host:port`.
     pub address: Arc<str>,
-    /// Region, epoch and peer.
+    /// The request context, with the region id, region epoch and peer.
     pub context: RequestContext,
 }
 
-/// Why a store did not do what it was asked.
+/// An error response from a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreError {
-    /// The region refused it. `Undetermined` is the only one after which it may have been executed.
+    /// A region error. The request was not executed, unless the error is `Undetermined`.
     Region(RegionError),
-    /// It was certainly not executed and may be sent again after a while.
+    /// A transient error. The request was not executed and can be retried after a backoff.
     NotNow(String),
-    /// It will not do it.
+    /// The store rejected the request. The error is not retried.
     Refused {
-        /// Why, by the catalogue.
+        /// The error code.
         code: Code,
-        /// Why, in the store's words.
+        /// The store's error message.
         message: String,
     },
-    /// The answer does not fit the request.
+    /// The response is malformed or does not match the request.
     Nonsense(String),
 }
 
-/// Why no answer of a store arrived.
+/// A transport failure, after which no response from the store is available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// No connection could be made: the store never saw the request.
+    /// No connection could be established, so the store did not receive the request.
     NotSent(String),
-    /// The connection broke, or time ran out: the store may have executed the request.
+    /// The connection broke or the request timed out. The store may have executed the request.
     NoAnswer(String),
 }
 
 impl Failure {
-    /// What happened.
+    /// Returns a description of the failure.
     pub fn reason(&self) -> &str {
         match self {
             Failure::NotSent(reason) | Failure::NoAnswer(reason) => reason,
@@ -297,47 +307,48 @@ impl Failure {
     }
 }
 
-/// What only the scheduler knows. Keys in the form that region bounds have.
+/// A routing query to the scheduler. Keys are region keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
-    /// The region that contains a key.
+    /// Looks up the region that contains the key (PD's `GetRegion`).
     RegionOf(Bytes),
-    /// The region before the one that contains a key.
+    /// Looks up the region before the one that contains the key (PD's `GetPrevRegion`).
     RegionBefore(Bytes),
-    /// The address of a store.
+    /// Looks up the address of a store (PD's `GetStore`).
     Store(StoreId),
 }
 
-/// The scheduler's answer to a [`Question`].
+/// The scheduler's response to a [`RouteQuery`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// A region and the store of its leader, if it has one.
+    /// A region and its leader.
     Region {
-        /// The region.
+        /// The region metadata.
         region: Region,
-        /// Where its leader is.
+        /// The leader's store, or `None` if no leader is known.
         leader: Option<StoreId>,
     },
-    /// No region contains that key: the scheduler has not heard of it yet.
+    /// The scheduler has not received a heartbeat for the requested region yet.
     NoRegion,
     /// The address of a store.
     Store {
-        /// Which.
+        /// The store id.
         store: StoreId,
-        /// `host:port`.
+        /// The store's address, as `host:port`.
         address: String,
     },
-    /// The store does not exist, or not any more.
+    /// The store does not exist or has been removed.
     NoStore(StoreId),
 }
 
-/// A store's answer or refusal.
+/// A store's response or error.
 pub type Reply = Result<Answer, StoreError>;
 
-/// The scheduler's answer or failure.
+/// The result of a [`RouteQuery`].
 pub type RouteReply = Result<Route, Error>;
 
-/// Whole seconds of a time to live, rounded up; a time to live of less than a second must not become "for ever".
+/// Converts a TTL to whole seconds, rounding up. Returns 0 (no expiry) only for `None`, so that a
+/// TTL below one second still expires.
 pub fn ttl_secs(ttl: Option<Duration>) -> u64 {
     ttl.map_or(0, |ttl| ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0))
         .max(u64::from(ttl.is_some()))

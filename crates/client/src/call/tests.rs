@@ -1,4 +1,4 @@
-//! Calls against a small world in which everything can go wrong.
+//! Tests of `Call` against a mock cluster with fault injection.
 
 use types::{Cf, Peer, PeerId, PeerRole, RegionId, StoreId};
 
@@ -74,16 +74,16 @@ fn keys(answer: Result<Answer, Error>) -> Vec<String> {
         Ok(Answer::Pairs(pairs)) => {
             pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect()
         }
-        other => panic!("no pairs: {other:?}"),
+        other => panic!("expected pairs, got {other:?}"),
     }
 }
 
-/// What happened, without the first questions that every fresh client asks.
+/// Returns the cluster's request log as one string.
 fn log(world: &World) -> String {
     world.log.join("\n")
 }
 
-/// A world whose client knows region 1 already.
+/// Returns a mock cluster whose client has already cached the route to region 1.
 fn warm(bounds: &[&'static str]) -> World {
     let mut world = World::new(KeyLayout::RawV1, bounds);
     world.run(get("a")).unwrap();
@@ -117,7 +117,7 @@ fn a_hint_is_followed_at_once() {
     ask: store 3
     put a to region 1 on 3: ok
     ");
-    assert_eq!(world.now - before, Duration::from_millis(3), "no wait");
+    assert_eq!(world.now - before, Duration::from_millis(3), "the retry must not back off");
 }
 
 #[test]
@@ -226,7 +226,8 @@ fn a_dead_store_is_left_for_the_next_peer() {
 
 #[test]
 fn without_a_scheduler_the_old_routes_are_tried_again() {
-    // One answer is late, and nobody can say where the other stores are.
+    // One response is lost, and the other stores' addresses cannot be resolved without the
+    // scheduler.
     let mut world = warm(&[]).faults([Fault::AnswerLost]);
     world.no_scheduler = Some(unreachable());
     assert_eq!(world.run(put("a", "1")), Ok(Answer::Done));
@@ -241,12 +242,12 @@ fn without_a_scheduler_the_old_routes_are_tried_again() {
     wait
     put a to region 1 on 1: ok
     ");
-    // All peers had their turn and none of them led: a leader is elected meanwhile.
+    // Several attempts fail before a leader is elected.
     let mut world = warm(&[]).faults([Fault::NotSent, Fault::NotSent, not_leader(1, None)]);
     world.no_scheduler = Some(unreachable());
     assert_eq!(world.run(put("a", "1")), Ok(Answer::Done));
     world.log.clear();
-    // And what one call has found out, the next one knows.
+    // The next call reuses the route that the previous call found.
     world.run(get("a")).unwrap();
     assert_eq!(log(&world), "get a to region 1 on 1: ok");
 }
@@ -278,7 +279,7 @@ fn a_put_is_reported_where_the_caller_wants_that() {
     let mut world = warm(&[]).faults([Fault::AnswerLost]);
     world.options.ambiguous_writes = AmbiguousWrites::Report;
     assert_eq!(world.run(put("a", "1")).unwrap_err().code(), Code::Undetermined);
-    // Reads have no outcome to be unsure of.
+    // A read has no side effects, so it is still retried.
     world.faults.push_back(Fault::AnswerLost);
     assert_eq!(world.run(get("a")), Ok(Answer::Value(Some("1".into()))));
 }
@@ -291,11 +292,11 @@ fn a_put_that_fails_after_a_lost_answer_is_undetermined_and_never_just_failed() 
     world.regions[0].0.peers.truncate(1);
     let error = world.run(put("a", "1")).unwrap_err();
     insta::assert_snapshot!(error, @"the outcome of put a is not known: store 1 at s1:1 did not answer: timed out; sent again: stopped");
-    // The same when the time runs out.
+    // The outcome is also undetermined if the retries time out.
     let mut world = warm(&[]).faults([Fault::AnswerLost]);
     world.then = busy(0);
     assert_eq!(world.run(put("a", "1")).unwrap_err().code(), Code::Undetermined);
-    // And for the part of a batch that was cut off after the loss.
+    // It is also undetermined for a part of a batch that is split off after the request was lost.
     let mut world = warm(&[]).faults([Fault::RequestLost]);
     world.split("c".into());
     world.then =
@@ -312,7 +313,7 @@ fn a_server_that_does_not_know_the_outcome_is_believed() {
     insta::assert_snapshot!(error, @"the outcome of put a is not known: leadership changed");
     assert!(!error.is_retryable());
     let mut world = warm(&[]).faults([undetermined()]);
-    assert_eq!(world.run(get("a")), Ok(Answer::Value(None)), "a read is sent again");
+    assert_eq!(world.run(get("a")), Ok(Answer::Value(None)), "a read must be retried");
 }
 
 #[test]
@@ -361,13 +362,13 @@ fn the_time_is_kept_and_the_first_cause_named() {
     assert!(error.is_retryable());
     assert_eq!(error.code(), Code::StoreUnreachable);
     let text = error.to_string();
-    assert!(text.starts_with("get a not done after "), "{text}");
-    assert!(text.ends_with("; first: store 1 at s1:1 did not answer: refused"), "{text}");
+    assert!(text.starts_with("get a timed out after "), "{text}");
+    assert!(text.ends_with("; first error: store 1 at s1:1 is unreachable: refused"), "{text}");
 }
 
 #[test]
 fn no_error_makes_a_client_ask_without_pause() {
-    // Every obstacle, for ever: the number of requests stays small.
+    // Each fault repeats forever. Backoff must keep the number of requests small.
     let cases = [
         not_leader(1, Some(2)),
         not_leader(1, None),
@@ -379,7 +380,7 @@ fn no_error_makes_a_client_ask_without_pause() {
         Fault::NotSent,
         Fault::Scheduler(unreachable()),
         Fault::Route(Route::NoRegion),
-        // An answer that does not help: another region, again and again.
+        // The scheduler keeps returning a region that does not contain the key.
         Fault::Route(Route::Region {
             region: world::region(9, &"x".into(), &"y".into(), 1),
             leader: None,
@@ -388,7 +389,8 @@ fn no_error_makes_a_client_ask_without_pause() {
     for fault in cases {
         let mut world = World::new(KeyLayout::RawV1, &[]);
         world.then = fault.clone();
-        // The fault of the scheduler must be met by a client that asks.
+        // The cache starts empty, so the client queries the scheduler and hits scheduler faults
+        // too.
         let before = world.now;
         let result = world.run(get("a"));
         if matches!(fault, Fault::Route(_) | Fault::Scheduler(_)) || result.is_err() {
@@ -417,7 +419,7 @@ fn a_scheduler_that_comes_back_is_enough() {
     ask: store 1
     get a to region 1 on 1: ok
     ");
-    // But one that belongs to another cluster is not waited for.
+    // A cluster id mismatch is not retried.
     let mismatch =
         Error::Scheduler { code: Code::ClusterMismatch, message: "mine is 7".to_owned() };
     let mut world = World::new(KeyLayout::RawV1, &[]).faults([Fault::Scheduler(mismatch.clone())]);
@@ -458,7 +460,7 @@ fn large_batches_are_cut_and_few_requests_are_under_way() {
     assert_eq!(world.data.len(), 40_000);
     assert_eq!(world.log.len(), 40_000_usize.div_ceil(limits::CLIENT_BATCH_KEYS_MAX));
     assert_eq!(world.under_way_max, limits::CLIENT_REQUESTS_MAX);
-    // By bytes, too; a pair above the limit travels alone.
+    // Batches are also split by size. A pair larger than the limit is sent on its own.
     world.log.clear();
     let value = |n: usize| Bytes::from(vec![b'x'; n]);
     let sizes = [
@@ -529,7 +531,8 @@ fn a_reverse_scan_by_a_fresh_client_finds_the_last_region() {
     ask: region before c
     scan of [, c) limit 100 to region 1 on 1: ok
     ");
-    // A bound that is the first key of an unknown region is asked for twice, once each way.
+    // If the end key starts an uncached region, the client looks up that region and then the
+    // previous one.
     world.cache = RegionCache::new();
     world.log.clear();
     assert_eq!(keys(world.run(scan("", "e", 1, Direction::Reverse))), ["a"]);
@@ -547,9 +550,9 @@ fn a_reverse_scan_by_a_fresh_client_finds_the_last_region() {
 fn a_reverse_scan_survives_the_end_of_the_region_that_it_left() {
     let mut world = World::new(KeyLayout::RawV1, &["c", "e"]);
     world.data.insert("a".into(), "1".into());
-    world.run(get("e")).unwrap(); // knows that a region begins at "e"
+    world.run(get("e")).unwrap(); // caches the region that starts at "e"
     world.merge(1);
-    world.merge(0); // and it does not any more
+    world.merge(0); // "e" is no longer a region boundary
     world.log.clear();
     assert_eq!(keys(world.run(scan("", "e", 10, Direction::Reverse))), ["a"]);
     insta::assert_snapshot!(log(&world), @r"
@@ -572,7 +575,7 @@ fn long_scans_are_cut_into_pages() {
         assert_eq!(keys(world.run(scan("", "", usize::MAX, direction))).len(), count);
         assert!(world.log.len() <= 8, "{}", log(&world));
     }
-    // Exactly one page: whether there are more takes another question.
+    // With exactly one full page, another request is needed to find the end of the scan.
     world.data.retain(|key, _| key < &Bytes::from(format!("k{:05}", limits::CLIENT_SCAN_PAGE)));
     assert_eq!(
         keys(world.run(scan("", "", usize::MAX, Direction::Forward))).len(),
@@ -637,7 +640,7 @@ fn answers_that_make_no_sense_end_the_call() {
     assert_eq!(
         world.run(put("a", "1")).unwrap_err().code(),
         Code::Undetermined,
-        "it may have done what we asked"
+        "the store may have executed the put"
     );
 }
 
@@ -667,8 +670,9 @@ fn a_bound_that_is_no_encoded_key_is_an_error_and_no_panic() {
     ));
 }
 
-/// Random operations in a cluster that changes and fails all the time do exactly what they do on one map, and every
-/// failure that is not "undetermined" has done nothing.
+/// Runs random operations against a cluster with splits, merges, leader changes and faults, and
+/// compares the results with a single map. The only permitted error is `Undetermined` for a
+/// compare-and-swap.
 #[test]
 fn any_history_is_that_of_one_map() {
     let (mut done, mut failed) = (0, 0);
@@ -677,7 +681,7 @@ fn any_history_is_that_of_one_map() {
         let mut next = |n: u64| splitmix64(&mut random) % n;
         let layout = if next(2) == 0 { KeyLayout::RawV1 } else { V2 };
         let mut world = World::new(layout, if next(2) == 0 { &["c", "g"] } else { &[] });
-        world.options.timeout = Duration::from_secs(120); // every lost answer costs five seconds
+        world.options.timeout = Duration::from_secs(120); // each lost response takes five seconds
         world.pairs_max = 1 + next(4) as usize;
         let mut model = std::collections::BTreeMap::<Bytes, Bytes>::new();
         for step in 0..60 {
@@ -779,21 +783,21 @@ fn any_history_is_that_of_one_map() {
     assert!(done > 10_000 && failed > 100, "{done} done, {failed} undetermined");
 }
 
-/// The world's data by user key.
+/// Returns the cluster's data, keyed by user key.
 fn unwrapped(world: &World) -> std::collections::BTreeMap<Bytes, Bytes> {
     let user =
-        |key: &Bytes| world.layout.user_key(key).expect("only keys of the keyspace were written");
+        |key: &Bytes| world.layout.user_key(key).expect("written key must be in the keyspace");
     world.data.iter().map(|(key, value)| (user(key), value.clone())).collect()
 }
 
-/// What an operation does to one map.
+/// Applies `request` to the model and returns the expected response.
 fn apply(
     model: &mut std::collections::BTreeMap<Bytes, Bytes>,
     request: &Request,
     layout: KeyLayout,
 ) -> Answer {
     match request.clone() {
-        Request::Txn(_) => panic!("the model is of raw requests"),
+        Request::Txn(_) => panic!("the model supports only raw requests"),
         Request::Get { key, .. } => Answer::Value(model.get(&key).cloned()),
         Request::Ttl { key, .. } => Answer::Ttl(match model.contains_key(&key) {
             true => TimeToLive::Forever,

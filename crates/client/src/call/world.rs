@@ -1,5 +1,5 @@
-//! A cluster in a few lines, for tests of calls: true regions, one map of data, a clock that jumps, and a list of
-//! things that go wrong. It checks what a store checks and is otherwise as simple as it can be.
+//! A minimal mock cluster for testing calls. It has region metadata, a single data map, a simulated
+//! clock and a queue of faults to inject. It validates requests as a real store does.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -11,61 +11,62 @@ use crate::{
     txn::world::{Versions, command_range},
 };
 
-/// What happens instead of a correct answer.
+/// A fault to inject into a store request or a scheduler query.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// Nothing: the request is served.
+    /// The request is served normally.
     None,
-    /// The store answers this and does nothing.
+    /// The store returns this error without executing the request.
     Store(StoreError),
-    /// The request never arrives.
+    /// The connection fails, so the request is never sent.
     NotSent,
-    /// The request is executed and the answer lost.
+    /// The request is executed, but the response is lost.
     AnswerLost,
-    /// The request and its answer are lost: the store looks the same from outside as with `AnswerLost`.
+    /// The request is lost and not executed. The client cannot distinguish this from
+    /// `ResponseLost`.
     RequestLost,
-    /// The store answers this instead.
+    /// The store returns this response without executing the request.
     Answer(Answer),
-    /// The question to the scheduler fails.
+    /// The scheduler query fails with this error.
     Scheduler(Error),
-    /// The scheduler answers this instead.
+    /// The scheduler returns this route instead of the correct one.
     Route(Route),
-    /// The request is lost, and executed before the next one that arrives.
+    /// The request times out, but is executed later, just before the next request that is served.
     Late,
     /// A region splits at this user key before the request arrives.
     Split(&'static str),
-    /// The client stops for ever; the request has left it (`true`) or not.
+    /// The client crashes. The flag says whether the request was sent first.
     Crash(bool),
 }
 
 pub(crate) struct World {
     pub(crate) regions: Vec<(Region, StoreId)>,
-    /// By request key.
+    /// The raw data, keyed by request key.
     pub(crate) data: BTreeMap<Bytes, Bytes>,
     pub(crate) layout: KeyLayout,
     pub(crate) options: CallOptions,
     pub(crate) cache: RegionCache,
     pub(crate) now: Duration,
-    /// Taken one by one, by sendings and questions alike; after the last everything works.
+    /// Faults to inject. Each store request or region query consumes one.
     pub(crate) faults: VecDeque<Fault>,
-    /// After the last of `faults`, for ever.
+    /// The fault to inject into every request once `faults` is empty.
     pub(crate) then: Fault,
-    /// Why the scheduler answers nothing, not even where stores are.
+    /// If set, every scheduler query fails with this error, including store address lookups.
     pub(crate) no_scheduler: Option<Error>,
     pub(crate) log: Vec<String>,
     pub(crate) under_way_max: usize,
     next_region: u64,
-    /// Answers with more pairs are refused, as a store that is full of large values does.
+    /// Responses with more pairs than this are rejected, to simulate a store's response size limit.
     pub(crate) pairs_max: usize,
-    /// What transactions have written.
+    /// The transactional (MVCC) data.
     pub(crate) versions: Versions,
-    /// Sent, and not arrived yet.
+    /// Delayed requests that have not reached the store yet.
     late: Vec<(Target, Request)>,
-    /// The client has stopped.
+    /// Whether the client has crashed.
     pub(crate) is_crashed: bool,
 }
 
-/// Three peers of region `id` on stores 1, 2, 3.
+/// Returns region `id` with three peers, on stores 1, 2 and 3.
 pub(crate) fn region(id: u64, start: &Bytes, end: &Bytes, version: u64) -> Region {
     let peer = |store: u64| Peer {
         id: PeerId(id * 10 + store),
@@ -81,7 +82,7 @@ pub(crate) fn region(id: u64, start: &Bytes, end: &Bytes, version: u64) -> Regio
 }
 
 impl World {
-    /// Regions split at `bounds` (user keys), all led by store 1.
+    /// Creates a cluster with regions split at the user keys `bounds`. Store 1 leads all regions.
     pub(crate) fn new(layout: KeyLayout, bounds: &[&'static str]) -> World {
         let mut world = World {
             regions: vec![(region(1, &Bytes::new(), &Bytes::new(), 1), StoreId(1))],
@@ -112,7 +113,8 @@ impl World {
         self
     }
 
-    /// Splits at a user key; the right half is a new region. Nothing happens at an existing bound.
+    /// Splits a region at a user key. The right half gets a new region id. Does nothing if the key
+    /// is already a boundary.
     pub(crate) fn split(&mut self, user: Bytes) {
         let bound = self.layout.region_key(&self.layout.request_key(user));
         let i = self.regions.iter().position(|(region, _)| region.range.contains(&bound)).unwrap();
@@ -128,7 +130,7 @@ impl World {
         self.regions.insert(i + 1, (right, leader));
     }
 
-    /// Merges region number `i` with its right neighbour.
+    /// Merges the region at index `i` with its right neighbour.
     pub(crate) fn merge(&mut self, i: usize) {
         if i + 1 < self.regions.len() {
             let (right, _) = self.regions.remove(i + 1);
@@ -138,7 +140,7 @@ impl World {
         }
     }
 
-    /// Runs one operation to its end.
+    /// Runs one operation to completion.
     pub(crate) fn run(&mut self, request: Request) -> Result<Answer, Error> {
         let mut call = Call::new(request, self.layout, self.options, 7);
         let mut inputs =
@@ -147,17 +149,17 @@ impl World {
         loop {
             self.under_way_max = self.under_way_max.max(inputs.len());
             let Arrival { at, input, .. } =
-                inputs.pop().expect("a call that is not done has something under way");
+                inputs.pop().expect("an unfinished call must have a pending input");
             self.now = self.now.max(at);
             if self.is_crashed {
-                let (who, what) = ("this client".to_owned(), "nothing: it has stopped".to_owned());
+                let (who, what) = ("this client".to_owned(), "the client crashed".to_owned());
                 return Err(Error::BadAnswer { who, what });
             }
             call.step(at, input, &mut self.cache, &mut outputs);
             for output in outputs.drain(..) {
                 let (after, input) = match output {
                     Output::Done(result) => {
-                        // Late arrivals change nothing.
+                        // Inputs that arrive after `Done` must produce no outputs.
                         for late in inputs {
                             let mut nothing = Vec::new();
                             call.step(late.at, late.input, &mut self.cache, &mut nothing);
@@ -188,7 +190,7 @@ impl World {
         assert!(!timeout.is_zero());
         let fault = match (&self.no_scheduler, &question) {
             (Some(error), _) => Fault::Scheduler(error.clone()),
-            // Else addresses are nobody's trouble here.
+            // Store address lookups do not consume faults.
             (None, Question::Store(_)) => Fault::None,
             (None, _) => self.fault(),
         };
@@ -250,10 +252,10 @@ impl World {
         assert_eq!(target.context.api_version, self.layout.api_version());
         if let Request::Txn(Command::Lock(lock)) = request {
             let wait = Duration::from_millis(lock.wait_ms);
-            // A store can't be asked to wait for less than a millisecond.
+            // The minimum lock wait that a request can specify is one millisecond.
             let is_short = wait < timeout || lock.wait_ms == 1;
-            assert!(is_short, "the store waits {wait:?}, the client {timeout:?}");
-            assert!(!wait.is_zero(), "that would be as long as the store likes");
+            assert!(is_short, "lock wait {wait:?} must be shorter than the request timeout {timeout:?}");
+            assert!(!wait.is_zero(), "lock wait must not be zero, which selects the store's default");
         }
         let what =
             format!("{} to region {} on {}", show(request), target.context.region_id, target.store);
@@ -297,14 +299,14 @@ impl World {
                 }
                 self.is_crashed |= matches!(fault, Fault::Crash(_));
                 let failure = Failure::NoAnswer("timed out".to_owned());
-                ("no answer".to_owned(), timeout, Input::Failed(piece, failure))
+                ("no response".to_owned(), timeout, Input::Failed(piece, failure))
             }
         };
         self.log.push(format!("{what}: {result}"));
         (after, input)
     }
 
-    /// What a correct store does.
+    /// Validates and executes a request as a correct store would.
     fn serve(&mut self, target: &Target, request: &Request) -> Reply {
         let id = target.context.region_id;
         let Some((region, leader)) = self.regions.iter().find(|(region, _)| region.id == id) else {
@@ -418,14 +420,14 @@ impl World {
 impl World {
     fn pairs(&self, pairs: Vec<Pair>) -> Reply {
         if pairs.len() > self.pairs_max {
-            let message = "the answer would be too large".to_owned();
+            let message = "response too large".to_owned();
             return Err(StoreError::Refused { code: Code::InvalidRequest, message });
         }
         Ok(Answer::Pairs(pairs))
     }
 }
 
-/// Something that depends on every byte.
+/// Returns a hash of a key and value, used in place of CRC-64.
 pub(crate) fn fingerprint(key: &[u8], value: &[u8]) -> u64 {
     key.iter().chain(value).fold(17, |sum, byte| splitmix64(&mut (sum ^ u64::from(*byte))))
 }
@@ -445,7 +447,7 @@ fn show(request: &Request) -> String {
     }
 }
 
-/// An input on its way; the earliest is the greatest.
+/// A pending input. The ordering is reversed, so that a `BinaryHeap` pops the earliest one first.
 struct Arrival {
     at: Duration,
     number: usize,

@@ -1,10 +1,11 @@
-//! Which belief wins, and what is asked when there is none.
+//! Tests of region cache lookups, eviction and invalidation.
 
 use types::{PeerId, RegionEpoch};
 
 use super::*;
 
-/// Region `id` with range `start..end` at `version`, its peers on stores 1, 2, 3 (peer ids are 10 times region + store).
+/// Returns region `id` covering `start..end` at `version`, with peers on stores 1, 2 and 3. A
+/// peer's id is 10 * region id + store id.
 fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> Region {
     let peer = |store: u64| Peer {
         id: PeerId(id * 10 + store),
@@ -30,7 +31,7 @@ fn cache(regions: impl IntoIterator<Item = Region>) -> RegionCache {
     cache
 }
 
-/// Region and store of a key, or the question.
+/// Looks up `key` and formats the resulting region and store, or the route query on a miss.
 fn find(cache: &RegionCache, key: &str) -> String {
     show(cache.locate(key.as_bytes()))
 }
@@ -72,7 +73,7 @@ fn the_region_before_a_bound_is_found_or_asked_for() {
     assert_eq!(find_before(&cache, "b"), "region 1 on s1:1");
     assert_eq!(find_before(&cache, "c"), "region 2 on s1:1");
     assert_eq!(find_before(&cache, "d"), "region 2 on s1:1");
-    // Somewhere inside of an unknown region; the answer tells whether it is its first key.
+    // "g" is in an uncached region. The response will show whether it is that region's start key.
     assert_eq!(find_before(&cache, "g"), "region of g?");
     assert_eq!(find_before(&cache, "m"), "region before m?");
     assert_eq!(find_before(&cache, ""), "region of the end?");
@@ -82,19 +83,19 @@ fn the_region_before_a_bound_is_found_or_asked_for() {
 #[test]
 fn newer_regions_throw_out_what_they_overlap() {
     let mut cache = cache([region(1, "", "m", 1), region(2, "m", "", 1)]);
-    // 1 splits at "f": 3 takes the right half.
+    // Region 1 splits at "f", and region 3 takes the right half.
     assert!(cache.insert(region(3, "f", "m", 2), None));
     assert_eq!(
         find(&cache, "a"),
         "region of a?",
-        "the old left half is older than what is known now"
+        "the pre-split region must be evicted"
     );
     assert!(cache.insert(region(1, "", "f", 2), None));
     assert_eq!(
         (find(&cache, "a").as_str(), find(&cache, "g").as_str()),
         ("region 1 on s1:1", "region 3 on s1:1")
     );
-    // 2 merges everything.
+    // All regions merge into region 2.
     assert!(cache.insert(region(2, "", "", 3), None));
     assert_eq!(cache.len(), 1);
     assert_eq!(find(&cache, "a"), "region 2 on s1:1");
@@ -105,14 +106,14 @@ fn older_regions_are_refused() {
     let mut cache = cache([region(3, "f", "m", 2)]);
     assert!(
         !cache.insert(region(1, "", "m", 1), None),
-        "a scheduler that has not heard of the split"
+        "a pre-split region from a lagging scheduler must be rejected"
     );
     assert_eq!(find(&cache, "g"), "region 3 on s1:1");
     let mut fewer = region(3, "f", "m", 2);
     fewer.epoch.conf_ver = 5;
     fewer.peers.pop();
     assert!(cache.insert(fewer, None));
-    assert!(!cache.insert(region(3, "f", "m", 2), None), "an older membership");
+    assert!(!cache.insert(region(3, "f", "m", 2), None), "an older conf version must be rejected");
 }
 
 #[test]
@@ -138,11 +139,11 @@ fn a_hint_moves_the_leader() {
     let leader = Peer { id: PeerId(13), store_id: StoreId(3), role: PeerRole::Voter };
     assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), Some(&leader)), Obstacle::Route);
     assert_eq!(find(&cache, "a"), "region 1 on s3:1");
-    // A late answer of a store that is not believed any more changes nothing.
+    // A late response from a store that is no longer the cached leader is ignored.
     let other = Peer { id: PeerId(12), store_id: StoreId(2), role: PeerRole::Voter };
     assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), Some(&other)), Obstacle::Route);
     assert_eq!(find(&cache, "a"), "region 1 on s3:1");
-    // A leader that is no member: the region has changed.
+    // A leader hint for an unknown peer invalidates the region.
     let stranger = Peer { id: PeerId(99), store_id: StoreId(9), role: PeerRole::Voter };
     assert_eq!(cache.on_not_leader(RegionId(1), StoreId(3), Some(&stranger)), Obstacle::Route);
     assert_eq!(find(&cache, "a"), "region of a?");
@@ -174,7 +175,7 @@ fn a_dead_store_is_left_and_its_address_asked_again() {
     cache.on_store_failure(RegionId(1), StoreId(1));
     assert_eq!(find(&cache, "a"), "region 1 on s2:1");
     cache.on_store_failure(RegionId(1), StoreId(1));
-    assert_eq!(find(&cache, "a"), "region 1 on s2:1", "the second report of the same failure");
+    assert_eq!(find(&cache, "a"), "region 1 on s2:1", "a repeated report of the same failure must be ignored");
     cache.confirm(RegionId(1), StoreId(2));
     cache.on_store_failure(RegionId(1), StoreId(2));
     cache.on_store_failure(RegionId(1), StoreId(3));
@@ -196,7 +197,8 @@ fn what_is_doubted_gives_way_to_any_news_and_counts_again_without_them() {
     assert_eq!(find(&cache, "z"), "store 1?");
     cache.make_do(&Question::Store(StoreId(1)));
     assert_eq!(find(&cache, "z"), "region 2 on s1:1");
-    // The scheduler may be behind; what the store says then is better than what was wrong here.
+    // An invalidated entry is replaced even by an older epoch from a lagging scheduler. The store
+    // will correct it.
     cache.doubt(RegionId(2));
     assert!(cache.insert(region(2, "m", "", 4), Some(StoreId(3))));
     assert_eq!(find(&cache, "z"), "region 2 on s3:1");
@@ -224,7 +226,8 @@ fn the_regions_in_an_epoch_error_are_believed() {
         (find(&cache, "a").as_str(), find(&cache, "z").as_str()),
         ("region 1 on s2:1", "region 7 on s2:1")
     );
-    // Nothing new in it: the store is behind, or the route is. Ask.
+    // If the error contains no newer region, either the store or the cache is stale, so the
+    // scheduler is queried.
     cache.on_epoch_not_match(RegionId(1), StoreId(2), &[region(1, "", "", 1)]);
     assert_eq!(find(&cache, "a"), "region of a?");
     cache.on_epoch_not_match(RegionId(7), StoreId(2), &[]);
@@ -257,7 +260,7 @@ fn regions_never_overlap_whatever_comes_in() {
             cache.doubt(RegionId(1 + next(9)));
         }
         if next(500) == 0 {
-            cache = self::cache([]); // versions only grow; start over before everything is refused
+            cache = self::cache([]); // cached versions only grow, so reset before all inserts are rejected
         }
         let entries: Vec<&Region> = cache.regions.values().map(|entry| &entry.region).collect();
         for pair in entries.windows(2) {

@@ -1,4 +1,5 @@
-//! What the scheduler knows: members, stores, regions. For `tinykv status` and the like; requests do not need it.
+//! Queries and admin operations for scheduler members, stores and regions. They are used by tools
+//! such as `tinykv status`, and not on the request path.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,131 +10,137 @@ use types::{Bytes, Code, FeatureLevel, KeyRange, Peer, Region, StoreId};
 use super::{Client, dial, wire};
 use crate::{Error, KeyLayout, Result, request::Question, request::Route};
 
-/// How often a scheduler looks again whether regions are split before it answers: less than a second in all.
+/// How many times the scheduler checks for split completion before it responds. The checks take
+/// less than a second in total.
 const SPLIT_LOOKS: u64 = 3;
 
-/// How long a change of the scheduler's members may wait for another one, or for the leader to hand over.
+/// How long to retry a scheduler membership change while another change or a leader transfer is in
+/// progress.
 const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(10);
 
-/// A member of the scheduler.
+/// A scheduler member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its id.
+    /// The member id.
     pub id: u64,
-    /// Where clients reach it: URLs.
+    /// The URLs that the member advertises to clients.
     pub client_urls: Vec<String>,
-    /// Whether it leads.
+    /// Whether the member is the scheduler leader.
     pub is_leader: bool,
 }
 
-/// What an operator has decided about a store.
+/// The administrative state of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreState {
-    /// It serves.
+    /// The store is in service.
     Up,
-    /// It gives its regions away.
+    /// The store is being decommissioned, and its regions are being moved to other stores.
     Offline,
-    /// It is gone for good.
+    /// The store has been permanently removed.
     Tombstone,
 }
 
-/// A store.
+/// The metadata of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreInfo {
-    /// Its id.
+    /// The store id.
     pub id: StoreId,
-    /// Where clients reach it, `host:port`.
+    /// The address that the store advertises to clients, as `host:port`.
     pub address: String,
-    /// Where its HTTP server is, `host:port`; may be empty.
+    /// The address of the store's HTTP status server, as `host:port`. May be empty.
     pub status_address: String,
-    /// The version of TiKV whose interfaces it has.
+    /// The TiKV version that the store is compatible with.
     pub version: String,
-    /// What an operator has decided.
+    /// The store's administrative state.
     pub state: StoreState,
-    /// When the scheduler last heard of it, by the scheduler's clock, in milliseconds since 1970; 0 is never.
+    /// The time of the last heartbeat by the scheduler's clock, in milliseconds since the Unix
+    /// epoch. 0 if there has been none.
     pub last_heartbeat_ms: u64,
-    /// Its labels.
+    /// The store's labels, by key.
     pub labels: BTreeMap<String, String>,
 }
 
-/// What a store reported of itself with its last heartbeat; all zero before the first.
+/// The statistics from a store's last heartbeat. All values are zero before the first heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Bytes of its disk.
+    /// The disk capacity in bytes.
     pub capacity: u64,
-    /// Bytes that are free.
+    /// The free disk space in bytes.
     pub available: u64,
-    /// Bytes that its data take.
+    /// The disk space used by the store's data, in bytes.
     pub used: u64,
-    /// Bytes of memory that it may take; 0 is not known.
+    /// The memory limit in bytes, or 0 if unknown.
     pub memory_total: u64,
-    /// Bytes of memory that it takes.
+    /// The memory usage in bytes.
     pub memory_used: u64,
-    /// Whether it has too much to do.
+    /// Whether the store is overloaded.
     pub is_busy: bool,
 }
 
-/// A region as the scheduler sees it.
+/// The scheduler's view of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionInfo {
-    /// The region.
+    /// The region metadata.
     pub region: Region,
-    /// The store of its leader, if it has one.
+    /// The leader's store, or `None` if no leader is known.
     pub leader: Option<StoreId>,
-    /// Peers that do not answer their leader.
+    /// Peers that are not responding to the leader.
     pub down: Vec<Peer>,
-    /// Peers that lag behind.
+    /// Peers that are lagging behind the leader's log.
     pub pending: Vec<Peer>,
 }
 
-/// The feature level of a cluster ([`types::level`]), and who knows what.
+/// The cluster's feature level (see [`types::level`]), and the levels that its nodes support.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureLevels {
-    /// The cluster's.
+    /// The cluster's current feature level.
     pub cluster: FeatureLevel,
-    /// The newest one that the scheduler knows.
+    /// The highest feature level that the scheduler supports.
     pub newest: FeatureLevel,
-    /// Of each store the newest one that it knows.
+    /// The highest feature level that each store supports.
     pub stores: Vec<StoreLevel>,
 }
 
-/// The newest feature level that a store knows.
+/// The highest feature level that a store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreLevel {
-    /// Which store.
+    /// The store id.
     pub id: StoreId,
-    /// Where it is.
+    /// The store's address.
     pub address: String,
-    /// The level.
+    /// The highest feature level that the store supports.
     pub knows: FeatureLevel,
 }
 
 impl Client {
-    /// The cluster's feature level.
+    /// Returns the cluster's feature level and the levels that its nodes support.
     ///
     /// # Errors
-    /// The scheduler is unreachable, has no store yet, or is older than levels.
+    /// Returns an error if the scheduler is unreachable or predates feature levels, or if the
+    /// cluster is not bootstrapped.
     pub async fn feature_levels(&self) -> Result<FeatureLevels> {
         let request = internal::GetFeatureLevelsRequest::default();
         Ok(feature_levels(self.inner.scheduler.get_feature_levels(request).await?))
     }
 
-    /// Raises the cluster's feature level, for good; without a level to the newest one that the scheduler knows.
+    /// Raises the cluster's feature level to `level`, or to the highest level that the scheduler
+    /// supports if `level` is `None`. This cannot be undone.
     ///
     /// # Errors
-    /// As [`Client::feature_levels`]; some stores don't know the level.
+    /// Returns the errors of [`Client::feature_levels`], or an error if a store does not support
+    /// the level.
     pub async fn raise_feature_level(&self, level: Option<FeatureLevel>) -> Result<FeatureLevels> {
         let level = level.map_or(0, |level| level.0);
         let request = internal::RaiseFeatureLevelRequest { cluster_id: 0, level };
         Ok(feature_levels(self.inner.scheduler.raise_feature_level(request).await?))
     }
 
-    /// The members of the scheduler.
+    /// Returns the scheduler members.
     ///
     /// # Errors
-    /// None of them answers.
+    /// Returns an error if no member responds.
     pub async fn members(&self) -> Result<Vec<MemberInfo>> {
         let request = pdpb::GetMembersRequest::default();
         let answer = self.inner.scheduler.get_members(request).await?;
@@ -150,47 +157,51 @@ impl Client {
             .collect())
     }
 
-    /// The ids of those members that have no vote yet: they take nobody's place when that is lost.
+    /// Returns the ids of the scheduler members that are still learners. Learners do not vote, so
+    /// they do not add fault tolerance.
     ///
     /// # Errors
-    /// None of them answers.
+    /// Returns an error if no member responds.
     pub async fn learning_members(&self) -> Result<Vec<u64>> {
         match self.inner.scheduler.introduce().await {
             Ok(answer) => Ok(answer.learners),
-            // It knows no members but itself.
+            // A scheduler without this RPC does not support multiple members.
             Err(Error::Scheduler { code: Code::Unsupported, .. }) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }
 
-    /// Sends a member of the scheduler away, for good. If it leads, another one does first.
+    /// Permanently removes a scheduler member. If it is the leader, leadership is transferred
+    /// first.
     ///
     /// # Errors
-    /// None of them answers; there is no such member; the others could not go on without it.
+    /// Returns an error if no member responds, if the member does not exist, or if the remaining
+    /// members would lack a quorum.
     pub async fn remove_member(&self, id: u64) -> Result<()> {
         while_members_change(|| self.inner.scheduler.remove_member(id)).await
     }
 
-    /// Has a member of the scheduler lead: this one, or any other than now.
+    /// Transfers scheduler leadership to member `to`, or to any other member if `to` is `None`.
     ///
     /// # Errors
-    /// None of them answers; that member can't lead.
+    /// Returns an error if no member responds, or if the transferee cannot become leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<()> {
         while_members_change(|| self.inner.scheduler.transfer_leader(to.unwrap_or(0))).await
     }
 
-    /// The stores that are not gone for good, by id.
+    /// Returns all stores except tombstones, sorted by id.
     ///
     /// # Errors
-    /// The scheduler is unreachable or has no store yet.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn stores(&self) -> Result<Vec<StoreInfo>> {
         Ok(self.all_stores().await?.into_iter().map(store).collect())
     }
 
-    /// The program of each store with its version or commit, as the store reports them; may be empty.
+    /// Returns the binary name and the version or commit that each store reports. A string may be
+    /// empty.
     ///
     /// # Errors
-    /// The scheduler is unreachable or has no store yet.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn store_programs(&self) -> Result<BTreeMap<StoreId, String>> {
         let stores = self.all_stores().await?;
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
@@ -204,17 +215,20 @@ impl Client {
         Ok(stores)
     }
 
-    /// Asks all stores at once whether they are there, and says of those that do not answer why not.
+    /// Health-checks `stores` concurrently, and returns the unreachable ones with the reason for
+    /// each.
     pub async fn unreached(&self, stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
         let dialled =
             stores.iter().map(async |store| Some((store.id, self.refusal(&store.address).await?)));
         join_all(dialled).await.into_iter().flatten().collect()
     }
 
-    /// The same for members of the scheduler, by their ids.
+    /// Health-checks scheduler `members` concurrently, and returns the ids of the unreachable ones
+    /// with the reason for each.
     pub async fn unreached_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
         if let [_] = members {
-            // It has just said so itself, whatever address it has for others.
+            // A sole member has just served the member list, so it is reachable regardless of its
+            // advertised address.
             return BTreeMap::new();
         }
         let dialled = members.iter().map(async |member| {
@@ -224,8 +238,8 @@ impl Client {
         join_all(dialled).await.into_iter().flatten().collect()
     }
 
-    /// Why nobody answers at `address`; `None` if somebody does. The system takes connections for a program that stands still,
-    /// so the program is asked something.
+    /// Returns why `address` is unreachable, or `None` if it responds. This sends a health check,
+    /// because the kernel accepts TCP connections even for a paused process.
     async fn refusal(&self, address: &str) -> Option<String> {
         let scheduler = &self.inner.scheduler;
         let within = scheduler.timeout();
@@ -241,10 +255,10 @@ impl Client {
         Some(wire::coded(&why).1)
     }
 
-    /// What a store last reported of itself.
+    /// Returns the statistics from a store's last heartbeat.
     ///
     /// # Errors
-    /// The scheduler is unreachable or does not know the store.
+    /// Returns an error if the scheduler is unreachable or the store does not exist.
     pub async fn store_stats(&self, store: StoreId) -> Result<StoreStats> {
         let request = pdpb::GetStoreRequest { header: None, store_id: store.0 };
         let answer = self.inner.scheduler.get_store(request).await?;
@@ -259,11 +273,12 @@ impl Client {
         })
     }
 
-    /// Asks that regions begin at `keys` (stored keys), and waits a moment for it. Returns how much of it is done, in
-    /// percent: the rest goes on, and who waits for it asks again.
+    /// Requests region splits at `keys`, which are stored keys, and waits briefly for them. Returns
+    /// the percentage of splits that have finished. The others continue in the background, and the
+    /// caller can poll by calling this again.
     ///
     /// # Errors
-    /// The scheduler is unreachable or has no store yet.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn split_regions(&self, keys: &[Bytes]) -> Result<u64> {
         let request = pdpb::SplitRegionsRequest {
             header: None,
@@ -274,10 +289,11 @@ impl Client {
         Ok(answer.finished_percentage)
     }
 
-    /// Up to `limit` regions that have a key in common with `range` (stored keys), in order.
+    /// Returns up to `limit` regions that overlap `range`, in key order. `range` is given in region
+    /// keys.
     ///
     /// # Errors
-    /// The scheduler is unreachable or has no store yet.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn regions(&self, range: KeyRange, limit: usize) -> Result<Vec<RegionInfo>> {
         let request = pdpb::ScanRegionsRequest {
             header: None,
@@ -287,7 +303,7 @@ impl Client {
         };
         let answer = self.inner.scheduler.scan_regions(request).await?;
         if answer.regions.is_empty() {
-            // An older server fills only the two other lists.
+            // Older servers fill in only `region_metas` and `leaders`.
             let leaders = answer.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
             let pair = |(region, leader): (metapb::Region, Option<metapb::Peer>)| RegionInfo {
                 region: wire::region(region),
@@ -300,10 +316,11 @@ impl Client {
         Ok(answer.regions.into_iter().map(region).collect())
     }
 
-    /// The region of a user key of that layout; `None` if the scheduler knows none.
+    /// Returns the region that contains the user key `key` in `layout`, or `None` if the scheduler
+    /// has no such region.
     ///
     /// # Errors
-    /// The scheduler is unreachable or has no store yet.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn region_of(
         &self,
         layout: KeyLayout,
@@ -318,10 +335,10 @@ impl Client {
         })
     }
 
-    /// How many replicas a region should have.
+    /// Returns the configured number of replicas per region.
     ///
     /// # Errors
-    /// The scheduler is unreachable or has no store yet.
+    /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn max_peer_count(&self) -> Result<usize> {
         let request = pdpb::GetClusterConfigRequest::default();
         let answer = self.inner.scheduler.get_cluster_config(request).await?;
@@ -329,7 +346,8 @@ impl Client {
     }
 }
 
-/// Asks for a change of the scheduler's members until no other change is in its way, within [`MEMBERS_CHANGE_MAX`].
+/// Requests a scheduler membership change, retrying for up to [`MEMBER_CHANGE_TIMEOUT`] while
+/// another change is in progress.
 async fn while_members_change<F>(ask: impl Fn() -> F) -> Result<()>
 where
     F: Future<Output = Result<internal::MemberDone>>,

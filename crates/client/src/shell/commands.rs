@@ -1,12 +1,14 @@
-//! One connection to a store, and the two ways over it: each request as a call of its own, or as a command in the
-//! messages of one stream (`BatchCommands`).
+//! A connection to a store, which sends requests either as unary RPCs or batched on a
+//! `BatchCommands` stream.
 //!
-//! One task owns a stream. What is asked for while it is busy leaves together in the next message, so that a thousand
-//! callers cost the store a few messages and not a thousand calls. The stream is opened for the first command, and
-//! again after it broke.
+//! One task owns the stream. Requests that arrive while it is busy are sent together in the next
+//! message, so a thousand concurrent callers cost the store a few messages instead of a thousand
+//! RPCs. The stream is opened for the first command, and reopened for the next command after it
+//! breaks.
 //!
-//! Invariant: every command gets an answer or a status. If the stream breaks, all that is under way gets its status:
-//! that of a connection which never came about says that nothing was sent, every other leaves that open.
+//! Invariant: every command gets a response or an error status. If the stream breaks, all in-flight
+//! commands get its status. A connect error means that nothing was sent. After any other error the
+//! commands may have been executed.
 
 use std::collections::HashMap;
 
@@ -14,8 +16,8 @@ use proto::{
     kvrpcpb as pb,
     tikvpb::{
         BatchCommandsRequest, BatchCommandsResponse,
-        batch_commands_request::{self as request, request::Cmd as Asked},
-        batch_commands_response::response::Cmd as Replied,
+        batch_commands_request::{self as request, request::Cmd as RequestCmd},
+        batch_commands_response::response::Cmd as ResponseCmd,
         tikv_client::TikvClient,
     },
 };
@@ -24,46 +26,48 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, transport::Channel};
 use types::limits;
 
-/// A client for calls of their own.
+/// The gRPC client for unary RPCs.
 pub(super) type Unary = TikvClient<Channel>;
 
-/// Bytes of the commands of one message, unless a single one is larger; the rest is for what stands around them.
+/// The maximum total size of the commands in one message, unless a single command is larger. Half
+/// of the gRPC message limit is left for framing overhead.
 const MESSAGE_BYTES: usize = limits::MESSAGE_BYTES_MAX / 2;
 
-/// From so many commands under way on it is looked whether their callers still wait.
+/// The number of in-flight commands at which to start pruning those whose callers have gone away.
 const UNDER_WAY_MANY: usize = 1024;
 
-/// A request that is also a command of `BatchCommands`.
+/// A request that can be sent either as a unary RPC or in `BatchCommands`.
 pub(super) trait Command: Sized {
-    /// What it is answered with.
+    /// The response type.
     type Answer;
 
-    /// Sends it as a call of its own.
+    /// Sends the request as a unary RPC.
     fn call(self, store: &mut Unary) -> impl Future<Output = Result<Self::Answer, Status>> + Send;
 
-    /// It as a command.
-    fn pack(self) -> Asked;
+    /// Wraps the request as a `BatchCommands` command.
+    fn pack(self) -> RequestCmd;
 
-    /// The answer to such a command; `None` if it is one to another.
-    fn unpack(reply: Replied) -> Option<Self::Answer>;
+    /// Unwraps a `BatchCommands` response. Returns `None` if it belongs to a different command
+    /// type.
+    fn unpack(reply: ResponseCmd) -> Option<Self::Answer>;
 }
 
 macro_rules! commands {
-    ($($method:ident: $name:ident($request:ident) => $answer:ident;)*) => {$(
+    ($($method:ident: $name:ident($request:ident) => $response:ident;)*) => {$(
         impl Command for pb::$request {
-            type Answer = pb::$answer;
+            type Answer = pb::$response;
 
-            async fn call(self, store: &mut Unary) -> Result<pb::$answer, Status> {
+            async fn call(self, store: &mut Unary) -> Result<pb::$response, Status> {
                 Ok(store.$method(self).await?.into_inner())
             }
 
-            fn pack(self) -> Asked {
-                Asked::$name(self)
+            fn pack(self) -> RequestCmd {
+                RequestCmd::$name(self)
             }
 
-            fn unpack(reply: Replied) -> Option<pb::$answer> {
+            fn unpack(reply: ResponseCmd) -> Option<pb::$response> {
                 match reply {
-                    Replied::$name(answer) => Some(answer),
+                    ResponseCmd::$name(response) => Some(response),
                     _ => None,
                 }
             }
@@ -94,7 +98,7 @@ commands! {
     kv_txn_heart_beat: TxnHeartBeat(TxnHeartBeatRequest) => TxnHeartBeatResponse;
 }
 
-/// A connection to a store. Clones share it.
+/// A connection to a store. Clones share the underlying channel and stream.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
     channel: Channel,
@@ -102,43 +106,45 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Over `channel`; with `batch`, commands go in messages of at most so many. Must be called on a tokio runtime.
+    /// Creates a connection over `channel`. If `batch` is set, commands are batched with at most
+    /// that many per message. Must be called on a tokio runtime.
     pub(super) fn new(channel: Channel, batch: Option<usize>) -> Connection {
         let stream = batch.map(|batch| CommandStream::new(channel.clone(), batch.max(1)));
         Connection { channel, stream }
     }
 
-    /// For other services than TiKV's.
+    /// Returns the channel, for calling services other than `Tikv`.
     pub(super) fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
-    /// For requests that are no commands.
+    /// Returns a unary client, for requests that `BatchCommands` does not support.
     pub(super) fn unary(&self) -> Unary {
-        // The size of an answer is bounded by what was asked for, not by gRPC's default of 4 MiB.
+        // The request already bounds the response size, so lift gRPC's default limit of 4 MiB.
         TikvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Sends a request the way that this connection has.
+    /// Sends a request on the batch stream if there is one, and as a unary RPC otherwise.
     pub(super) async fn send<C: Command>(&self, request: C) -> Result<C::Answer, Status> {
         let Some(stream) = &self.stream else { return request.call(&mut self.unary()).await };
         let reply = stream.send(request.pack()).await?;
-        let unknown = || Status::unimplemented("the store does not know this command");
+        let unknown = || Status::unimplemented("the store does not support this command");
         reply.and_then(C::unpack).ok_or_else(unknown)
     }
 }
 
-/// What became of a command; an answer without content is one to a command that the store does not know.
-type Answered = Result<Option<Replied>, Status>;
+/// The result of a batched command. An empty response means that the store does not support the
+/// command.
+type Answered = Result<Option<ResponseCmd>, Status>;
 
-/// A command that waits for its place in a message.
+/// A command that is queued for the next message.
 #[derive(Debug)]
 struct Waiting {
-    command: Asked,
+    command: RequestCmd,
     answer: oneshot::Sender<Answered>,
 }
 
-/// Takes commands for one stream. The stream ends with the last clone.
+/// A handle for submitting commands to a stream. The stream closes when the last clone is dropped.
 #[derive(Clone, Debug)]
 struct CommandStream {
     queue: mpsc::Sender<Waiting>,
@@ -151,15 +157,15 @@ impl CommandStream {
         CommandStream { queue }
     }
 
-    async fn send(&self, command: Asked) -> Answered {
-        let gone = || Status::unavailable("the runtime that sent commands has stopped");
+    async fn send(&self, command: RequestCmd) -> Answered {
+        let gone = || Status::unavailable("the batch stream task has stopped");
         let (answer, answered) = oneshot::channel();
         self.queue.send(Waiting { command, answer }).await.map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?
     }
 }
 
-/// Serves callers until nobody is left.
+/// Runs the stream task until all handles are dropped, reopening the stream after errors.
 async fn serve(channel: Channel, batch: usize, mut queue: mpsc::Receiver<Waiting>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, batch).await > 0 {
@@ -167,13 +173,14 @@ async fn serve(channel: Channel, batch: usize, mut queue: mpsc::Receiver<Waiting
         let status = exchange(&channel, batch, &mut queue, &mut waiting, &mut under_way).await;
         let answers = waiting.drain(..).map(|waiting| waiting.answer);
         for answer in answers.chain(under_way.answers.into_values()) {
-            // Who has given up needs no answer.
+            // The send fails only if the caller is no longer waiting.
             let _ = answer.send(Err(status.clone()));
         }
     }
 }
 
-/// Opens the stream for what is `waiting`, and sends and receives until it breaks or nobody is left. Returns why it ended.
+/// Opens a stream, sends the `waiting` commands, and keeps exchanging messages until the stream
+/// breaks or all handles are dropped. Returns the status that ended the stream.
 async fn exchange(
     channel: &Channel,
     batch: usize,
@@ -183,7 +190,8 @@ async fn exchange(
 ) -> Status {
     let closed = || Status::unavailable("the store closed the stream");
     let (outgoing, messages) = mpsc::channel(1);
-    // Some servers say that the stream is open only together with their first answer: so a command goes first.
+    // Some servers send the response headers only with their first response, so queue a message
+    // before opening the stream.
     if outgoing.try_send(under_way.message(waiting, batch)).is_err() {
         return closed();
     }
@@ -212,18 +220,19 @@ async fn exchange(
     }
 }
 
-/// Commands that were sent and not answered.
+/// Commands that have been sent and are awaiting a response.
 #[derive(Debug, Default)]
 struct UnderWay {
     last_id: u64,
     answers: HashMap<u64, oneshot::Sender<Answered>>,
-    /// With so many, those whose callers have given up are forgotten: a store that answers everything never lets it come
-    /// to that.
+    /// The number of in-flight commands at which abandoned ones are next pruned. Abandoned commands
+    /// accumulate only if the store fails to respond to them.
     many: usize,
 }
 
 impl UnderWay {
-    /// The next message: at most `batch` commands of those that wait, first come, first served.
+    /// Builds the next message from at most `batch` queued commands, in FIFO order, and records
+    /// them as in flight.
     fn message(&mut self, waiting: &mut Vec<Waiting>, batch: usize) -> BatchCommandsRequest {
         if self.answers.len() >= self.many.max(UNDER_WAY_MANY) {
             self.answers.retain(|_, answer| !answer.is_closed());
@@ -248,7 +257,7 @@ impl UnderWay {
     fn answered(&mut self, message: BatchCommandsResponse) {
         for (id, response) in message.request_ids.into_iter().zip(message.responses) {
             if let Some(answer) = self.answers.remove(&id) {
-                // Who has given up needs no answer.
+                // The send fails only if the caller is no longer waiting.
                 let _ = answer.send(Ok(response.cmd));
             }
         }
@@ -286,7 +295,7 @@ mod tests {
         let ids = under_way.message(&mut vec![first, second], 8).request_ids;
         let reply = |id: u64, found: bool| {
             let answer = pb::RawGetResponse { not_found: !found, ..Default::default() };
-            let cmd = Some(Replied::RawGet(answer));
+            let cmd = Some(ResponseCmd::RawGet(answer));
             let responses = vec![proto::tikvpb::batch_commands_response::Response { cmd }];
             BatchCommandsResponse { responses, request_ids: vec![id], ..Default::default() }
         };
@@ -294,8 +303,8 @@ mod tests {
         under_way.answered(reply(ids[1], false));
         under_way.answered(reply(77, false));
         let answer = second_answer.try_recv().unwrap().unwrap().unwrap();
-        assert!(!pb::RawGetRequest::unpack(answer.clone()).unwrap().not_found, "the first counts");
-        assert!(pb::RawPutRequest::unpack(answer).is_none(), "an answer to another command");
+        assert!(!pb::RawGetRequest::unpack(answer.clone()).unwrap().not_found, "the first response for an id must win");
+        assert!(pb::RawPutRequest::unpack(answer).is_none(), "a get response must not unpack as a put response");
         assert!(first_answer.try_recv().is_err());
     }
 

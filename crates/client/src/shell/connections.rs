@@ -1,4 +1,5 @@
-//! The connections to stores. Each is a tonic channel: it dials when it is first used and again when it broke.
+//! Connection pools for stores. Each connection is a tonic channel, which connects on first use and
+//! reconnects after a failure.
 
 use std::{
     collections::HashMap,
@@ -13,10 +14,10 @@ use tls::Security;
 
 use super::{commands::Connection, dial::Way};
 
-/// So many commands that nobody waits for share a message at most.
+/// The maximum number of background commands per `BatchCommands` message.
 const BACKGROUND: usize = 128;
 
-/// Several connections to each store, used in turn.
+/// A pool of connections per store, used round-robin.
 #[derive(Debug)]
 pub(super) struct Connections {
     per_store: usize,
@@ -30,7 +31,8 @@ pub(super) struct Connections {
 struct Pool {
     connections: Vec<Connection>,
     next: AtomicUsize,
-    /// For commands that nobody waits for: they share messages even if the others do not. `None`: all do.
+    /// A batching connection for background commands, which no caller waits for. `None` if all
+    /// connections already batch.
     background: Option<Connection>,
 }
 
@@ -42,7 +44,7 @@ impl Pool {
 }
 
 impl Connections {
-    /// So many to each store; `batch` is that of [`Connection::new`].
+    /// Creates pools of `per_store` connections each. `batch` is passed to [`Connection::new`].
     pub(super) fn new(
         per_store: usize,
         batch: Option<usize>,
@@ -53,19 +55,19 @@ impl Connections {
         Connections { per_store: per_store.max(1), batch, connect_timeout, security, stores }
     }
 
-    /// A connection to `address`; the reason if it is no address.
+    /// Returns the next connection to `address`, or an error message if the address is invalid.
     pub(super) fn get(&self, address: &Arc<str>) -> Result<Connection, String> {
         Ok(self.pool(address)?.next())
     }
 
-    /// The same for what nobody waits for.
+    /// Returns a batching connection to `address` for background commands.
     pub(super) fn background(&self, address: &Arc<str>) -> Result<Connection, String> {
         let pool = self.pool(address)?;
         Ok(pool.background.clone().unwrap_or_else(|| pool.next()))
     }
 
     fn pool(&self, address: &Arc<str>) -> Result<Arc<Pool>, String> {
-        let mut stores = self.stores.lock().expect("no code under this lock panics");
+        let mut stores = self.stores.lock().expect("connection pool mutex poisoned");
         match stores.get(address) {
             Some(pool) => Ok(Arc::clone(pool)),
             None => {

@@ -1,7 +1,7 @@
-//! Addresses, how they are dialled, and what went wrong with a connection in a few words.
+//! Address parsing, connection setup and short descriptions of transport errors.
 //!
-//! Whether a request left this machine decides what a failed write means, so `failure` looks for the one error that
-//! proves that it did not.
+//! A failed write was definitely not executed only if its request was never sent. `failure`
+//! therefore checks for a connect error, which is the only error that proves this.
 
 use std::{error::Error as StdError, io, sync::Arc, time::Duration};
 
@@ -22,26 +22,28 @@ use types::{
 use super::silence::{Silence, end_when_silent};
 use crate::{Error, Result, request::Failure};
 
-/// How often a silent connection is probed, and how long a probe may take. A server that vanished without a word (its
-/// machine lost power) is noticed after the sum.
+/// The keepalive ping interval and timeout for idle connections. A server that disappears without
+/// closing the connection, for example on power loss, is detected after the sum of the two.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `host:port` of an address that a user or the scheduler wrote.
+/// Extracts `host:port` from an address or URL given by the user or the scheduler.
 ///
 /// # Errors
-/// It is none, or needs TLS.
+/// Returns an error if the address is invalid or requires TLS.
 pub fn host_port(address: &str) -> Result<&str> {
     host_port_for(address, &Security::default())
 }
 
-/// The same for who dials with `security`: with certificates a URL may ask for TLS.
+/// Extracts `host:port` like [`host_port`], but also accepts `https` URLs if `security` has
+/// certificates.
 ///
 /// # Errors
-/// It is none, or needs TLS, and there are no certificates.
+/// Returns an error if the address is invalid, or if it requires TLS and `security` has no
+/// certificates.
 pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a str> {
     let no_address = || {
-        let message = format!("\"{address}\" is no address: write HOST:PORT");
+        let message = format!("invalid address \"{address}\": expected HOST:PORT");
         Error::refused(Code::InvalidRequest, message)
     };
     let found = match security.has_tls() {
@@ -53,16 +55,16 @@ pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a st
         Ok(host_port) => Ok(host_port),
         Err(AddressError::Malformed(_)) => Err(no_address()),
         Err(AddressError::Tls(_)) => {
-            let message = format!("{address} asks for TLS, and no certificates were named");
+            let message = format!("{address} requires TLS, but no certificates are configured");
             Err(Error::refused(Code::TlsMismatch, message))
         }
     }
 }
 
-/// How `address` is dialled in plain text.
+/// Returns a plaintext gRPC endpoint for `address`.
 ///
 /// # Errors
-/// It is no address.
+/// Returns an error if the address is invalid or requires TLS.
 pub fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint> {
     Ok(settings(address, host_port(address)?)?.connect_timeout(connect_timeout))
 }
@@ -71,7 +73,7 @@ fn settings(address: &str, host_port: &str) -> Result<Endpoint> {
     let endpoint = Endpoint::from_shared(format!("http://{host_port}")).map_err(|error| {
         Error::refused(
             Code::InvalidRequest,
-            format!("\"{address}\" is no address: {}", innermost(&error)),
+            format!("invalid address \"{address}\": {}", innermost(&error)),
         )
     })?;
     Ok(endpoint
@@ -84,22 +86,24 @@ fn settings(address: &str, host_port: &str) -> Result<Endpoint> {
         .initial_connection_window_size(limits::GRPC_WINDOW_BYTES))
 }
 
-/// The way to an address, in plain text or by TLS.
+/// Opens gRPC connections to one address, in plaintext or over TLS.
 #[derive(Clone, Debug)]
 pub struct Way {
     endpoint: Endpoint,
     host_port: String,
     security: Security,
     within: Duration,
-    /// For stores, in whose place others can be asked.
+    /// Set for stores, so that connecting fails fast and the client can try another peer.
     silence: Option<Arc<Silence>>,
 }
 
 impl Way {
-    /// The way to `address` for who speaks with `security`; a connection has to come about `within` that time.
+    /// Creates a dialer for `address` with the given connect timeout. It uses TLS if `security` has
+    /// certificates.
     ///
     /// # Errors
-    /// It is no address, or asks for TLS, and there are no certificates.
+    /// Returns an error if the address is invalid, or if it requires TLS and `security` has no
+    /// certificates.
     pub fn to(address: &str, within: Duration, security: &Security) -> Result<Way> {
         let host_port = host_port_for(address, security)?.to_owned();
         let mut endpoint = settings(address, &host_port)?;
@@ -111,20 +115,21 @@ impl Way {
         Ok(Way { endpoint, host_port, security: security.clone(), within, silence: None })
     }
 
-    /// The way to a store for its clients: who could ask another one is not kept waiting when it is gone without a word.
+    /// Creates a dialer for a client's connections to a store. It fails fast if the store is
+    /// unresponsive, so that the client can try another peer.
     ///
     /// # Errors
-    /// As [`Way::to`].
+    /// Returns the same errors as [`Dialer::to`].
     pub fn to_store(address: &str, within: Duration, security: &Security) -> Result<Way> {
         Ok(Way { silence: Some(Arc::default()), ..Way::to(address, within, security)? })
     }
 
-    /// The same with other settings of HTTP/2.
+    /// Returns the dialer with its endpoint settings, such as HTTP/2 options, modified by `change`.
     pub fn with(self, change: impl FnOnce(Endpoint) -> Endpoint) -> Way {
         Way { endpoint: change(self.endpoint), ..self }
     }
 
-    /// A connection that comes about when it is first used, and anew when it broke.
+    /// Returns a channel that connects on first use and reconnects after a failure.
     pub fn connect_lazy(&self) -> Channel {
         match self.has_connector() {
             true => self.endpoint.connect_with_connector_lazy(self.connector()),
@@ -132,10 +137,10 @@ impl Way {
         }
     }
 
-    /// A connection that is there.
+    /// Connects immediately and returns the channel.
     ///
     /// # Errors
-    /// It does not come about.
+    /// Returns an error if the connection cannot be established.
     pub async fn connect(&self) -> Result<Channel, transport::Error> {
         match self.has_connector() {
             true => self.endpoint.connect_with_connector(self.connector()).await,
@@ -147,7 +152,8 @@ impl Way {
         self.security.has_tls() || self.silence.is_some()
     }
 
-    /// Its time-out is in here, and not tonic's: that one would not say that nothing was sent.
+    /// Returns a connector that enforces the connect timeout itself. Tonic's timeout error would
+    /// not show that the request was never sent.
     fn connector(
         &self,
     ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = io::Error, Future: Send>
@@ -178,7 +184,8 @@ impl Way {
     }
 }
 
-/// Dials as tonic does: of several addresses of a host the first that answers counts.
+/// Opens a plaintext TCP connection as tonic does. If the host has several IP addresses, the first
+/// one that accepts is used.
 async fn dial_plain(uri: Uri, within: Duration) -> io::Result<Stream> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
@@ -190,7 +197,7 @@ async fn dial_plain(uri: Uri, within: Duration) -> io::Result<Stream> {
     }
 }
 
-/// What a status without an answer says about the request.
+/// Classifies a transport error by whether the request may have been sent.
 pub(super) fn failure(status: &Status) -> Failure {
     match sources(status).any(|error| error.is::<tonic::ConnectError>()) {
         true => Failure::NotSent(reason(status)),
@@ -198,31 +205,33 @@ pub(super) fn failure(status: &Status) -> Failure {
     }
 }
 
-/// Whether the status was made on this side, because the connection failed.
+/// Returns whether the status was generated locally by a connection failure, rather than sent by
+/// the server.
 pub(super) fn is_transport(status: &Status) -> bool {
     StdError::source(status).is_some()
 }
 
-/// Finds out whether somebody answers; what is said does not matter. Returns the refusal, if it was one.
+/// Sends a health check to test whether the server responds at all. Returns the server's error
+/// status, if it sent one.
 ///
 /// # Errors
-/// Nobody does in this time, for this reason.
+/// Returns the reason if there is no response within the timeout.
 pub(super) async fn greet(channel: Channel, within: Duration) -> Result<Option<Status>, String> {
     let mut health = HealthClient::new(channel);
     match timeout(within, health.check(HealthCheckRequest::default())).await {
         Ok(Ok(_)) => Ok(None),
         Ok(Err(status)) if is_transport(&status) => Err(reason(&status)),
         Ok(Err(status)) => Ok(Some(status)),
-        Err(_) => Err("it takes connections and says nothing".to_owned()),
+        Err(_) => Err("accepts connections but does not respond".to_owned()),
     }
 }
 
-/// Why a status has no answer, in a few words.
+/// Returns a short description of why an RPC failed.
 pub fn reason(status: &Status) -> String {
     for error in sources(status) {
         if let Some(error) = error.downcast_ref::<io::Error>() {
             match error.kind() {
-                io::ErrorKind::ConnectionRefused => return "refused".to_owned(),
+                io::ErrorKind::ConnectionRefused => return "connection refused".to_owned(),
                 io::ErrorKind::TimedOut => return "timed out".to_owned(),
                 io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
                     return "connection lost".to_owned();
@@ -237,9 +246,9 @@ pub fn reason(status: &Status) -> String {
     match sources(status).last() {
         Some(_) => {
             let last = innermost(status);
-            // HTTP/1 and TLS servers answer with something that is no HTTP/2 frame.
+            // HTTP/1 and TLS servers respond with bytes that are not a valid HTTP/2 frame.
             match last.contains("frame") || last.contains("http2") {
-                true => format!("speaks something other than gRPC ({last})"),
+                true => format!("not a gRPC server ({last})"),
                 false => last,
             }
         }
@@ -250,12 +259,13 @@ pub fn reason(status: &Status) -> String {
 
 type Cause<'a> = &'a (dyn StdError + 'static);
 
-/// The causes of a status, outermost first.
+/// Returns the chain of errors that caused a status, outermost first.
 fn sources(status: &Status) -> impl Iterator<Item = Cause<'_>> {
     std::iter::successors(StdError::source(status), cause)
 }
 
-/// The innermost cause of an error: "Connection refused" instead of "transport error".
+/// Returns the message of an error's root cause, such as "Connection refused" instead of "transport
+/// error".
 pub fn innermost(error: Cause<'_>) -> String {
     std::iter::successors(Some(error), cause).last().map_or_else(String::new, ToString::to_string)
 }

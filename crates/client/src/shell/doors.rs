@@ -1,4 +1,5 @@
-//! How servers are secured: which ports accept plaintext, and which certificates are in use.
+//! Probes the TLS setup of servers: which ports accept plaintext, and which certificates are in
+//! use.
 
 use futures_util::future::join_all;
 use proto::health::{HealthCheckRequest, health_client::HealthClient};
@@ -10,8 +11,9 @@ use types::{Code, typed::Address};
 use super::{Client, MemberInfo, StoreInfo, dial, wire};
 
 impl Client {
-    /// Where the servers of a cluster take plain text from other machines. Each port is asked something in plain text; who does not
-    /// answer at all is not in the list.
+    /// Returns the non-loopback addresses of `members` and `stores` that accept plaintext
+    /// connections. Each port is probed with a plaintext health check. Ports that do not respond
+    /// are omitted.
     pub async fn open_doors(&self, members: &[MemberInfo], stores: &[StoreInfo]) -> Vec<String> {
         let urls = members.iter().flat_map(|member| &member.client_urls);
         let schedulers = urls.filter_map(|url| dial::host_port_for(url, self.security()).ok());
@@ -57,7 +59,8 @@ impl Client {
     }
 }
 
-/// The status port of a store, as others dial it.
+/// Returns a store's dialable status address. A wildcard host is replaced with the host of the
+/// store's address.
 fn status(store: &StoreInfo) -> Option<String> {
     let status: Address = store.status_address.parse().ok()?;
     if !status.is_wildcard() {

@@ -1,5 +1,5 @@
-//! What only backups ask of stores: raw data of whole regions, each as it is at one moment, and which transactional keys
-//! were written since the last backup.
+//! Store RPCs used only by backups. They export a snapshot of a region's raw data, and list the
+//! transactional keys written since the previous backup.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ use crate::{
     request::{Failure, StoreError, Target},
 };
 
-/// The raw data of a range of one region, while they arrive.
+/// A streaming export of the raw data in a key range of one region.
 pub struct RawExport {
     client: Client,
     target: Target,
@@ -28,24 +28,25 @@ pub struct RawExport {
     is_over: bool,
 }
 
-/// Which keys were written, in a part of a range.
+/// The transactional keys that were written in part of a key range during a time interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// The part: from the beginning of the range to somewhere in a region, or to its end.
+    /// The part of the requested range that this result covers. It starts at the requested start
+    /// key, and ends within that key's region or at its end.
     pub range: KeyRange,
-    /// Those that may have another value than before, or none, or are new. In order.
+    /// The keys that may have been created, updated or deleted, in ascending order.
     pub keys: Vec<Bytes>,
-    /// How many others there are.
+    /// The number of other keys in `range` that exist at `until` and are unchanged since `since`.
     pub others: u64,
 }
 
-/// The part of a range that one region holds, and the connection to its leader.
+/// The part of a range that falls within one region, and a channel to the region's leader.
 struct RegionPart {
     target: Target,
     channel: Channel,
-    /// The part, as requests name it.
+    /// The partial range in request keys.
     asked: KeyRange,
-    /// The part, as users do.
+    /// The partial range in user keys.
     range: KeyRange,
 }
 
@@ -56,10 +57,12 @@ impl fmt::Debug for RawExport {
 }
 
 impl Client {
-    /// Begins to read what the region of `range.start` has of `range`, in all column families, as it is at one moment.
+    /// Starts exporting `range`, up to the end of the region that contains `range.start`. The
+    /// export reads all column families from one snapshot.
     ///
     /// # Errors
-    /// The store does not answer, or is older than such requests ([`Code::Unsupported`]). Nothing is tried twice.
+    /// Returns an error if the store does not respond, or [`Code::Unsupported`] if it is too old to
+    /// support exports. The request is not retried.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
         let layout = self.layout();
         let RegionPart { target, channel, asked, range } = self.first_part(layout, range).await?;
@@ -74,11 +77,12 @@ impl Client {
         Ok(RawExport { client: self.clone(), target, range, parts, is_over: false })
     }
 
-    /// Finds out which transactional keys of `range` were written after `since` and not after `until`, as far as the region
-    /// of `range.start` has them. No garbage collection may have passed `since`.
+    /// Lists the transactional keys in `range` that were written after `since` and at or before
+    /// `until`. Only the region that contains `range.start` is searched. The GC safe point must not
+    /// have passed `since`.
     ///
     /// # Errors
-    /// As of [`Client::export_raw`].
+    /// Returns the same errors as [`Client::export_raw`].
     pub async fn written(
         &self,
         range: KeyRange,
@@ -100,7 +104,7 @@ impl Client {
         self.check(&target, answer.region_error, &answer.error)?;
         let user_key = |key: Bytes| {
             let key = layout.user_key(&key).filter(|key| range.contains(key));
-            key.ok_or_else(|| nonsense(&target, "a key that was not asked for"))
+            key.ok_or_else(|| nonsense(&target, "key outside the requested range"))
         };
         let keys = answer.keys.into_iter().map(user_key).collect::<Result<_>>()?;
         if !answer.next_key.is_empty() {
@@ -109,7 +113,7 @@ impl Client {
         Ok(Written { range, keys, others: answer.others })
     }
 
-    /// Finds the store that leads the region of `range.start`.
+    /// Locates the region of `range.start`, and restricts `range` to it.
     async fn first_part(&self, layout: KeyLayout, range: KeyRange) -> Result<RegionPart> {
         let asked = layout.request_range(range.clone());
         let location = self.locate(layout, &asked.start).await?;
@@ -118,7 +122,7 @@ impl Client {
             true => range.end,
             false => layout.user_key(&of_region.end).ok_or_else(|| Error::BadAnswer {
                 who: "the scheduler".to_owned(),
-                what: "a region ends outside of the keys that were asked for".to_owned(),
+                what: "region end key is outside the keyspace".to_owned(),
             })?,
         };
         let target = location.target;
@@ -128,7 +132,8 @@ impl Client {
         Ok(RegionPart { target, channel: connection.channel(), asked: of_region, range })
     }
 
-    /// What the errors of an answer say, if it has any.
+    /// Converts the error fields of a response into an error, and updates the region cache on a
+    /// region error.
     fn check(
         &self,
         target: &Target,
@@ -154,13 +159,13 @@ impl Client {
         Ok(())
     }
 
-    /// A stream to a store did not begin, or broke.
+    /// Converts the status of a failed RPC or a broken stream into an error.
     fn failed(&self, target: &Target, status: &tonic::Status) -> Error {
         match send::judge(status) {
             Ok(StoreError::Refused { code: Code::Unsupported, .. }) => {
                 let (store, address) = (target.store, &target.address);
                 let message =
-                    format!("store {store} at {address} does not know this request of backups");
+                    format!("store {store} at {address} does not support this backup request");
                 Error::refused(Code::Unsupported, message)
             }
             Ok(StoreError::Refused { code, message }) => Error::Refused { code, message },
@@ -183,20 +188,23 @@ fn unreachable(target: &Target, reason: String) -> Error {
 }
 
 impl RawExport {
-    /// Which of the keys that were asked for it is about: those up to the end of a region.
+    /// Returns the range that this export covers, which is the requested range cut off at the end
+    /// of the region.
     pub fn range(&self) -> &KeyRange {
         &self.range
     }
 
-    /// Whether all of it has arrived.
+    /// Returns whether the whole export has been received.
     pub fn is_over(&self) -> bool {
         self.is_over
     }
 
-    /// The next pairs of a column family, in order; some may be none. `None`: that was all of them.
+    /// Returns the next batch of pairs from one column family, in key order, or `None` at the end
+    /// of the export. A batch may be empty.
     ///
     /// # Errors
-    /// It broke off. What came before is worth nothing: the rest would be of another moment.
+    /// Returns an error if the stream fails. The caller must then discard the earlier batches,
+    /// because a new export would read a different snapshot.
     pub async fn next(&mut self) -> Result<Option<(Cf, Vec<LastingPair>)>> {
         if self.is_over {
             return Ok(None);
@@ -204,7 +212,7 @@ impl RawExport {
         let part = match self.parts.message().await {
             Ok(Some(part)) => part,
             Ok(None) => {
-                let reason = "the answer ended before its last part".to_owned();
+                let reason = "the export stream ended before its last chunk".to_owned();
                 return Err(unreachable(&self.target, reason));
             }
             Err(status) => return Err(self.client.failed(&self.target, &status)),
@@ -212,11 +220,11 @@ impl RawExport {
         self.client.check(&self.target, part.region_error, &part.error)?;
         let layout = self.client.layout();
         let nonsense = |what| nonsense(&self.target, what);
-        let cf = Cf::parse(&part.cf).ok_or_else(|| nonsense("an unknown column family"))?;
+        let cf = Cf::parse(&part.cf).ok_or_else(|| nonsense("unknown column family"))?;
         let mut pairs = Vec::with_capacity(part.records.len());
         for record in part.records {
             let key = layout.user_key(&record.key).filter(|key| self.range.contains(key));
-            let key = key.ok_or_else(|| nonsense("a key that was not asked for"))?;
+            let key = key.ok_or_else(|| nonsense("key outside the requested range"))?;
             let expire_at_ms = (record.expire_at_ms != 0).then_some(record.expire_at_ms);
             pairs.push(LastingPair { key, value: record.value, expire_at_ms });
         }

@@ -1,6 +1,6 @@
-//! HTTP requests to the servers of a cluster: metrics, PD's paths, compaction.
+//! A minimal HTTP client for the cluster's HTTP APIs, such as metrics, the PD API and compaction.
 //!
-//! By hand, one HTTP/1.0 request per connection: a few small answers are all that is wanted.
+//! It sends one HTTP/1.0 request per connection, which is enough for a few small responses.
 
 use std::{io, time::Duration};
 
@@ -10,20 +10,20 @@ use tokio::{
     time::timeout,
 };
 
-/// Largest answer that is read.
+/// The maximum number of response bytes to read.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
 
-/// What a server answered.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The status code; 0 if there is none.
+    /// The status code, or 0 if the response has no valid status line.
     pub status: u16,
-    /// The body.
+    /// The response body.
     pub body: String,
 }
 
 impl Answer {
-    /// Whether the server has done it.
+    /// Returns whether the status code is 2xx.
     pub fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
     }
@@ -35,34 +35,35 @@ impl Answer {
     }
 }
 
-/// Asks the server at `address` (host:port) for `path` in plain text, for as long as `patience`.
+/// Sends a plaintext GET request for `path` to `address` (`host:port`).
 ///
 /// # Errors
-/// Nobody is there, or nobody answers in time.
+/// Returns an error if the connection fails or the request times out.
 pub async fn get(address: &str, path: &str, patience: Duration) -> io::Result<Answer> {
     ask(&Security::default(), address, &format!("GET {path}"), "", patience).await
 }
 
-/// Sends `body`, which is JSON or nothing, to `path`.
+/// Sends a plaintext POST request for `path`. `body` must be JSON or empty.
 ///
 /// # Errors
-/// As [`get`].
+/// Returns the same errors as [`get`].
 pub async fn post(address: &str, path: &str, body: &str, patience: Duration) -> io::Result<Answer> {
     ask(&Security::default(), address, &format!("POST {path}"), body, patience).await
 }
 
-/// Has the server remove what is at `path`.
+/// Sends a plaintext DELETE request for `path`.
 ///
 /// # Errors
-/// As [`get`].
+/// Returns the same errors as [`get`].
 pub async fn delete(address: &str, path: &str, patience: Duration) -> io::Result<Answer> {
     ask(&Security::default(), address, &format!("DELETE {path}"), "", patience).await
 }
 
-/// Sends a request, by TLS if `security` has certificates: `what` is its method and path, `body` JSON or nothing.
+/// Sends a request, using TLS if `security` has certificates. `method_and_path` is a string such as
+/// `GET /metrics`, and `body` must be JSON or empty.
 ///
 /// # Errors
-/// As [`get`]; the server is not who it should be, or refuses the certificate of this process.
+/// Returns the same errors as [`get`], or an error if either side rejects the other's certificate.
 pub async fn ask(
     security: &Security,
     address: &str,

@@ -17,7 +17,8 @@ use crate::{
     keyspace::{DEFAULT_NAME, api_version},
 };
 
-/// Keyspaces per request. A page of keyspaces with the largest settings stays below gRPC's message limit.
+/// The number of keyspaces to list per request. Even with the largest settings, a page stays below
+/// the gRPC message limit.
 const PAGE: u32 = 256;
 
 /// The keys that a client addresses.
@@ -32,7 +33,7 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// The scope of a new client.
+    /// Returns the default scope for API mode `mode`.
     pub(super) fn of(mode: ApiMode) -> Scope {
         match mode {
             ApiMode::V1 | ApiMode::V1Ttl => Scope::V1,
@@ -44,12 +45,13 @@ impl Scope {
         match (self, kind) {
             (Scope::V1, KeyMode::Raw) => KeyLayout::RawV1,
             (Scope::Keyspace(id), kind) => KeyLayout::in_keyspace(kind, id),
-            // Full keys of both kinds are sent unchanged and have encoded region bounds, like v1's transactional keys.
+            // Full keys are sent unchanged and have encoded region boundaries, which matches the v1
+            // transactional layout.
             (Scope::V1, KeyMode::Txn) | (Scope::FullKeys, _) => KeyLayout::TxnV1,
         }
     }
 
-    /// The API version of a request for `key`.
+    /// Returns the API version to use in a request for `key`.
     pub(super) fn api_version(self, layout: KeyLayout, key: &[u8]) -> ApiVersion {
         match self {
             Scope::FullKeys => api_version(key),
@@ -63,7 +65,8 @@ impl Client {
         self.scope.or_else(|| self.inner.scheduler.api_mode().map(Scope::of)).unwrap_or(Scope::V1)
     }
 
-    /// Waits for the first store if it has yet to choose the API mode. Returns what is left of `timeout`.
+    /// Waits until the first store has chosen the API mode, if it has not done so yet. Returns the
+    /// remainder of `timeout`.
     pub(super) async fn wait_for_scope(&self, timeout: Duration) -> Result<Duration> {
         let scheduler = &self.inner.scheduler;
         match self.scope.is_some() || scheduler.api_mode().is_some() {
@@ -72,14 +75,16 @@ impl Client {
         }
     }
 
-    /// A client for the keyspace `name`. It shares connections and routes with this client.
+    /// Returns a client for the keyspace `name`. It shares connections and the region cache with
+    /// this client.
     ///
     /// # Errors
-    /// The cluster's API mode is not v2, or the keyspace does not exist or is not enabled.
+    /// Returns an error if the cluster's API mode is not v2, or if the keyspace does not exist or
+    /// is not enabled.
     pub async fn with_keyspace(&self, name: &str) -> Result<Client> {
         self.wait_for_scope(self.inner.call.timeout).await?;
         if self.scope() == Scope::V1 {
-            let message = format!("cannot use keyspace {name}: keyspaces need API mode v2");
+            let message = format!("cannot use keyspace {name}: keyspaces require API mode v2");
             return Err(Error::refused(Code::ApiVersionMismatch, message));
         }
         let scheduler = &self.inner.scheduler;
@@ -98,20 +103,21 @@ impl Client {
         Err(Error::refused(Code::InvalidRequest, format!("keyspace {name} {problem}")))
     }
 
-    /// A client that adds no keyspace prefix, for tools that handle a whole cluster.
+    /// Returns a client that adds no keyspace prefix, for tools that operate on a whole cluster.
     ///
-    /// In API mode v2 each request must stay within one of the [`data_ranges`](crate::keyspace::data_ranges). In the other
-    /// modes keys have no prefix, and the result is a clone.
+    /// In API mode v2, each request must stay within one of the
+    /// [`data_ranges`](crate::keyspace::data_ranges). In the other modes keys have no prefix, so
+    /// this returns a plain clone.
     #[must_use]
     pub fn with_full_keys(&self) -> Client {
         let scope = if self.scope() == Scope::V1 { Scope::V1 } else { Scope::FullKeys };
         Client { scope: Some(scope), ..self.clone() }
     }
 
-    /// All keyspaces by id, including `DEFAULT`.
+    /// Returns all keyspaces, including `DEFAULT`, sorted by id.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn keyspaces(&self) -> Result<Vec<Keyspace>> {
         let scheduler = &self.inner.scheduler;
         let mut all: Vec<Keyspace> = Vec::new();
@@ -127,7 +133,8 @@ impl Client {
                 async move { KeyspaceClient::new(channel).get_all_keyspaces(request).await }
             });
             let page = match listed.await {
-                // A scheduler that cannot list keyspaces cannot create any.
+                // A scheduler without this RPC cannot create keyspaces either, so only `DEFAULT`
+                // exists.
                 Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
                     return Ok(vec![Keyspace::new(DEFAULT_KEYSPACE, DEFAULT_NAME)]);
                 }
@@ -144,13 +151,15 @@ impl Client {
         }
     }
 
-    /// Registers a keyspace with the given id, name, settings and state. With roles, this needs the role `admin`.
+    /// Registers a keyspace with the given id, name, settings and state. Requires the `admin` role
+    /// if authorization is enabled.
     ///
     /// # Errors
-    /// The scheduler is unreachable, or the name or id is invalid or belongs to another keyspace.
+    /// Returns an error if the scheduler is unreachable, or if the name or id is invalid or belongs
+    /// to another keyspace.
     pub async fn create_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
         let Keyspace { id, name, state, config } = keyspace;
-        // PD has no RPC that creates a keyspace.
+        // PD has no RPC for creating a keyspace, so use its HTTP API.
         let body = json!({ "id": id, "name": name, "config": config }).to_string();
         let response = self.post("/pd/api/v2/keyspaces/id", &body).await?;
         // An earlier attempt may have created the keyspace and lost its response.

@@ -1,30 +1,30 @@
-//! The driver: performs what calls ask for, over gRPC, on tokio.
+//! The gRPC driver, which executes the outputs of calls on tokio.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `mod.rs` | [`Client`]: connects, and drives calls |
-//! | `raw.rs` | [`RawClient`]: the raw operations as functions |
-//! | `txn.rs` | [`TxnClient`]: transactions as functions |
-//! | `export.rs` | raw data of whole regions, for backups |
-//! | `keyspace.rs` | the keys that a client addresses; listing and creating keyspaces |
-//! | `cluster.rs` | what the scheduler knows: members, stores, regions |
-//! | `scheduler.rs` | the scheduler's services: members, fail-over, errors |
-//! | `routing.rs` | routes for those who send requests themselves |
-//! | `tso.rs` | timestamps, many callers to a request |
-//! | `commands.rs` | a connection: calls, or commands in the messages of a stream |
-//! | `send.rs` | one request to one store: protobuf there and back |
-//! | `send_txn.rs` | the same for commands of transactions |
-//! | `wire.rs` | protobuf to the inside's types and back |
-//! | `connections.rs` | the connections to stores |
-//! | `dial.rs` | addresses, and what went wrong with a connection |
-//! | `search.rs` | which of the scheduler's members is asked next |
-//! | `silence.rs` | stores that are gone without a word |
-//! | `doors.rs` | which ports take plain text |
+//! | `mod.rs` | [`Client`], which connects to a cluster and drives calls |
+//! | `raw.rs` | [`RawClient`], the raw key-value API |
+//! | `txn.rs` | [`TxnClient`], the transactional API |
+//! | `export.rs` | region exports for backups |
+//! | `keyspace.rs` | selecting, listing and creating keyspaces |
+//! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
+//! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
+//! | `routing.rs` | region lookups for callers that send their own requests |
+//! | `tso.rs` | batched timestamp requests |
+//! | `commands.rs` | a store connection, with unary calls or a `BatchCommands` stream |
+//! | `send.rs` | sending one raw request to a store |
+//! | `send_txn.rs` | sending one transactional command to a store |
+//! | `wire.rs` | conversions between protobuf messages and internal types |
+//! | `connections.rs` | the store connection pools |
+//! | `dial.rs` | address parsing, dialling and transport errors |
+//! | `failover.rs` | choosing the next scheduler member to try |
+//! | `liveness.rs` | detecting unresponsive stores |
+//! | `tls_probe.rs` | probing servers for plaintext ports and certificates |
 //!
-//! Servers and tools of ours use the last parts too: [`Scheduler`], [`wire`] and [`dial`].
+//! The tinykv servers and tools also use [`Scheduler`], [`wire`] and [`dial`].
 //!
-//! Nothing here decides anything about routes or retries of requests to stores; that is `call.rs`. Dropping a future
-//! of the client at any point is safe; a write that was under way then has an unknown outcome.
+//! Routing and retry decisions for store requests are made in `call.rs`, not here. The client's
+//! futures can be dropped at any point, but the outcome of an in-flight write is then unknown.
 
 mod cluster;
 mod commands;
@@ -78,22 +78,26 @@ use keyspace::Scope;
 use scheduler::Scheduler;
 use tso::TimestampOracle;
 
-/// How a client behaves.
-// Programs may name every field, so a new one would break them.
+/// Client configuration.
+// Users may construct this struct by listing every field, so adding a field is a breaking change.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How patient an operation is.
+    /// The default timeouts and retry policy of operations.
     pub call: CallOptions,
-    /// Connections to each store. One is enough for little traffic; several use several cores of the store.
+    /// The number of connections to each store. One is enough for light traffic. More connections
+    /// spread the load over more of the store's CPU cores.
     pub connections_per_store: usize,
-    /// How many requests one message to a store may carry (`BatchCommands`). It makes many requests at once much cheaper
-    /// for the store, and does nothing for one at a time. `None`: each is a call of its own, unless nobody waits for it.
+    /// The maximum number of requests per `BatchCommands` message. Batching makes concurrent
+    /// requests much cheaper for the store, but does not help sequential ones. With `None`, each
+    /// request is a unary RPC, except for background requests that no caller waits for.
     pub batch: Option<usize>,
-    /// How long a connection may take to come about, and a scheduler to answer one question.
+    /// The timeout for establishing a connection, and for one request to a scheduler member.
     pub connect_timeout: Duration,
-    /// The cluster's API mode. `None` asks the scheduler; one that cannot say (a PD) counts as v1.
+    /// The cluster's API mode. With `None`, the client queries the scheduler. A scheduler that
+    /// cannot report the mode, such as PD, is assumed to use v1.
     pub api_mode: Option<ApiMode>,
-    /// Spreads the waits of retries. `None` draws it, so that no two clients wait alike.
+    /// The seed for backoff jitter. With `None`, a random seed is used, so that clients do not
+    /// retry in lockstep.
     pub seed: Option<u64>,
 }
 
@@ -110,20 +114,22 @@ impl Default for Options {
     }
 }
 
-/// What is fixed or latched for the whole cluster.
+/// Cluster-wide settings that cannot change once they are set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterState {
-    /// Which commands it takes.
+    /// The API mode, which determines the requests that the cluster accepts.
     pub api_mode: ApiMode,
-    /// What kind of data it holds in API mode v1; `None` is undecided, or not known.
+    /// Whether a cluster in API mode v1 holds raw or transactional data. `None` if this is not
+    /// decided yet or unknown.
     pub key_mode: Option<KeyMode>,
 }
 
-/// A client of one cluster. Cheap to clone; clones share connections and routes.
+/// A client for one cluster. Clones are cheap, and share connections and the region cache.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
-    /// `None`: the default scope of the cluster's API mode, which was not decided yet when the client connected.
+    /// The keys that this client addresses. `None` if the API mode was still undecided when the
+    /// client connected, in which case the mode's default scope applies.
     scope: Option<Scope>,
 }
 
@@ -132,21 +138,24 @@ struct Inner {
     scheduler: Arc<Scheduler>,
     timestamps: TimestampOracle,
     connections: Connections,
-    /// Held for one step of a call, never over I/O.
+    /// The region cache. Locked for one step of a call, never across I/O.
     routes: Mutex<RegionCache>,
     call: CallOptions,
     seed: u64,
     calls: AtomicU64,
-    /// Calls count time from here.
+    /// The origin of the monotonic time that is passed to calls.
     epoch: Instant,
 }
 
 impl Client {
-    /// Connects to the cluster behind `endpoints` (`host:port` of schedulers, or their URLs). One answer is enough; stores
-    /// are dialled when they are needed. Must be called on a tokio runtime.
+    /// Connects to a cluster. `endpoints` are scheduler addresses, as `host:port` or URLs, and at
+    /// least one must respond. Store connections are opened on demand. Must be called on a tokio
+    /// runtime.
     ///
     /// # Errors
-    /// [`Error::SchedulerUnreachable`] with the reason of each address, after one try each. An address that is none.
+    /// Returns [`Error::SchedulerUnreachable`] if no endpoint responds. Each endpoint is tried
+    /// once, and the error lists every failure. Returns [`Error::Refused`] if an address is
+    /// invalid.
     pub async fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
@@ -154,10 +163,11 @@ impl Client {
         Client::with_security(endpoints, options, Security::default()).await
     }
 
-    /// Like [`connect`](Client::connect), but by TLS if `security` has certificates.
+    /// Connects like [`connect`](Client::connect), but uses TLS if `security` has certificates.
     ///
     /// # Errors
-    /// Those of [`connect`](Client::connect); a refused certificate is among the reasons.
+    /// Returns the same errors as [`connect`](Client::connect). A rejected certificate is reported
+    /// as a failure of that endpoint.
     pub async fn with_security<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
@@ -189,54 +199,57 @@ impl Client {
         Ok(Client { inner: Arc::new(inner), scope: api_mode.map(Scope::of) })
     }
 
-    /// Which cluster this is.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.scheduler.cluster_id()
     }
 
-    /// How it speaks with the cluster.
+    /// Returns the client's TLS configuration.
     pub fn security(&self) -> &Security {
         self.inner.scheduler.security()
     }
 
-    /// The layout of raw keys. A client that connected before the first store chose the API mode returns the layout of v1
-    /// until its first operation or [`cluster_state`](Client::cluster_state) has learned the mode.
+    /// Returns the layout of raw keys. If the client connected before the first store chose the API
+    /// mode, this is the v1 layout until an operation or [`cluster_state`](Client::cluster_state)
+    /// has fetched the mode.
     pub fn layout(&self) -> KeyLayout {
         self.scope().layout(KeyMode::Raw)
     }
 
-    /// Raw operations on column family `default`, with the client's patience.
+    /// Returns a raw client for column family `default`, with this client's timeouts.
     pub fn raw(&self) -> RawClient {
         RawClient::new(self.clone(), self.inner.call)
     }
 
-    /// The layout of transactional keys.
+    /// Returns the layout of transactional keys.
     pub fn txn_layout(&self) -> KeyLayout {
         self.scope().layout(KeyMode::Txn)
     }
 
-    /// Transactions, with the client's patience.
+    /// Returns a transactional client with this client's timeouts.
     pub fn txn(&self) -> TxnClient {
         TxnClient::new(self.clone(), self.inner.call)
     }
 
-    /// A timestamp that is greater than every one given out before this call, to anybody.
+    /// Fetches a timestamp from the TSO. It is greater than every timestamp issued to any client
+    /// before this call.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn timestamp(&self) -> Result<TimeStamp> {
         self.inner.timestamps.get().await
     }
 
-    /// What is fixed or latched for the whole cluster, as of now. A PD, which has no such call, counts as v1.
+    /// Fetches the cluster's current API mode and key mode. PD lacks this RPC and is assumed to use
+    /// v1.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn cluster_state(&self) -> Result<ClusterState> {
         self.inner.scheduler.cluster_state().await
     }
 
-    /// Runs one operation to its end.
+    /// Runs one operation to completion.
     pub(crate) async fn run(&self, request: Request, options: CallOptions) -> Result<Answer> {
         self.run_with_ttls(request, options, None).await
     }
@@ -260,7 +273,8 @@ impl Client {
                 let mut routes = inner.routes();
                 call.step(inner.epoch.elapsed(), input, &mut routes, &mut outputs);
             }
-            // Most operations are one request at a time; they need no set of futures.
+            // Most operations have one request in flight at a time, so avoid the overhead of
+            // `FuturesUnordered` for them.
             input = match outputs.pop() {
                 Some(Output::Done(result)) => return result,
                 Some(output) if outputs.is_empty() && under_way.is_empty() => {
@@ -273,7 +287,7 @@ impl Client {
                             .chain(outputs.drain(..))
                             .map(|output| self.perform(output, ttls)),
                     );
-                    under_way.next().await.expect("a call that is not done has something under way")
+                    under_way.next().await.expect("an unfinished call must have a pending output")
                 }
             };
         }
@@ -286,13 +300,13 @@ impl Client {
         }
     }
 
-    /// A number that no other operation of this client has.
+    /// Returns a backoff seed that is unique among this client's operations.
     fn next_seed(&self) -> u64 {
         self.inner.seed.wrapping_add(self.inner.calls.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Performs an output; gives the input that answers it. The future is boxed, so that it is compiled here and not once more
-    /// in every crate that calls the client.
+    /// Executes an output and returns the resulting input. The future is boxed so that it is
+    /// compiled once here, instead of in every crate that uses the client.
     fn perform<'a>(&'a self, output: Output, ttls: Option<&'a send::Ttls>) -> BoxFuture<'a, Input> {
         Box::pin(async move {
             let inner = &*self.inner;
@@ -330,7 +344,7 @@ impl Client {
                     {
                         Ok(route) => route,
                         Err(_) => Err(Error::Timeout {
-                            operation: "a question to the scheduler".to_owned(),
+                            operation: "route query to the scheduler".to_owned(),
                             after: timeout,
                             cause: None,
                         }),
@@ -341,7 +355,7 @@ impl Client {
                     tokio::time::sleep(duration).await;
                     Input::Timer(piece)
                 }
-                Output::Done(_) => unreachable!("the loop returns with it"),
+                Output::Done(_) => unreachable!("Output::Done is handled by the caller"),
             }
         })
     }
@@ -349,11 +363,11 @@ impl Client {
 
 impl Inner {
     fn routes(&self) -> MutexGuard<'_, RegionCache> {
-        self.routes.lock().expect("no step of a call panics")
+        self.routes.lock().expect("region cache mutex poisoned")
     }
 }
 
-/// A number that no other client has, from the standard library's per-process entropy.
+/// Returns a random seed, using the standard library's per-process entropy.
 fn draw_seed() -> u64 {
     RandomState::new().build_hasher().finish()
 }

@@ -1,4 +1,4 @@
-//! The raw operations as functions.
+//! The raw key-value API.
 
 use std::time::Duration;
 
@@ -10,11 +10,12 @@ use crate::{
     call::AmbiguousWrites, request::ttl_secs,
 };
 
-/// Raw operations on one column family. Cheap to clone.
+/// A client for raw key-value operations on one column family. Clones are cheap.
 ///
-/// Every operation is retried until its time is over. When a write fails with [`Error::Undetermined`], it may have
-/// taken effect or still do so; after every other error it has not, except that of a batch or a range a part may be
-/// done. An empty value is a value.
+/// Operations are retried until their timeout expires. A write that fails with
+/// [`Error::Undetermined`] may have taken effect, or may still do so. After any other error the
+/// write has not taken effect, except that a batch or range operation may be partially applied. An
+/// empty value is valid, and is distinct from a missing key.
 #[derive(Clone, Debug)]
 pub struct RawClient {
     client: Client,
@@ -27,21 +28,21 @@ impl RawClient {
         RawClient { client, cf: Cf::Default, options }
     }
 
-    /// The same on another column family.
+    /// Returns a client that operates on column family `cf`.
     #[must_use]
     pub fn with_cf(mut self, cf: Cf) -> RawClient {
         self.cf = cf;
         self
     }
 
-    /// The same with another limit of time for each operation.
+    /// Returns a client with the given timeout for each operation, including retries.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> RawClient {
         self.options.timeout = timeout;
         self
     }
 
-    /// The same with another treatment of writes that got no answer.
+    /// Returns a client with the given policy for writes that receive no response.
     #[must_use]
     pub fn with_ambiguous_writes(mut self, ambiguous_writes: AmbiguousWrites) -> RawClient {
         self.options.ambiguous_writes = ambiguous_writes;
@@ -59,7 +60,7 @@ impl RawClient {
         }
     }
 
-    /// The value of `key`; `None` if there is no such key.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -70,7 +71,7 @@ impl RawClient {
         }
     }
 
-    /// The pairs of those `keys` that exist, in the order of `keys`.
+    /// Returns the pairs for those `keys` that exist, in the order of `keys`.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -85,7 +86,7 @@ impl RawClient {
         }
     }
 
-    /// Sets `key` to `value`, for ever.
+    /// Sets `key` to `value`, with no expiry.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -93,7 +94,8 @@ impl RawClient {
         self.put_with_ttl(key, value, None).await
     }
 
-    /// Sets `key` to `value`, for ever or for `ttl` (rounded up to whole seconds; API modes v1ttl and v2).
+    /// Sets `key` to `value`, with an optional TTL. The TTL is rounded up to whole seconds, and
+    /// requires API mode v1ttl or v2.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -107,7 +109,8 @@ impl RawClient {
         self.done(Request::Put { cf: self.cf, key, value, ttl_secs: ttl_secs(ttl) }).await
     }
 
-    /// Sets all `pairs`, for ever or for `ttl`. Of several values of a key the last counts.
+    /// Writes all `pairs`, with an optional TTL. If a key appears more than once, its last value
+    /// wins.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -120,7 +123,8 @@ impl RawClient {
         self.done(Request::BatchPut { cf: self.cf, pairs, ttl_secs: ttl_secs(ttl) }).await
     }
 
-    /// Sets all `pairs`, each with its own TTL. If a key occurs several times, its last pair wins.
+    /// Writes all `pairs`, each with its own TTL. If a key appears more than once, its last pair
+    /// wins.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -140,7 +144,7 @@ impl RawClient {
         self.client.run_with_ttls(request, self.options, Some(&ttls)).await.map(drop)
     }
 
-    /// Removes `key`, if it exists.
+    /// Deletes `key` if it exists.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -148,7 +152,7 @@ impl RawClient {
         self.done(Request::Delete { cf: self.cf, key: key.into() }).await
     }
 
-    /// Removes those `keys` that exist.
+    /// Deletes `keys`, ignoring those that do not exist.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -160,7 +164,8 @@ impl RawClient {
         self.done(Request::BatchDelete { cf: self.cf, keys }).await
     }
 
-    /// Removes every key of `range`. Not atomic: regions are emptied one after the other.
+    /// Deletes all keys in `range`. This is not atomic, because regions are processed one at a
+    /// time.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -168,7 +173,8 @@ impl RawClient {
         self.done(Request::DeleteRange { cf: self.cf, range }).await
     }
 
-    /// The first `limit` pairs of `range`, in order. Each region is read at a moment of its own.
+    /// Returns the first `limit` pairs in `range`, in ascending key order. Each region is read at a
+    /// different time, so the result is not a consistent snapshot.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -176,7 +182,8 @@ impl RawClient {
         self.scan_with(range, limit, Direction::Forward, false).await
     }
 
-    /// As [`RawClient::scan`], from either end of the range, and without the values if `keys_only`.
+    /// Scans like [`RawClient::scan`], but in the given `direction`. Omits the values if
+    /// `keys_only` is set.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -193,8 +200,10 @@ impl RawClient {
         }
     }
 
-    /// Sets `key` to `new` (`None` deletes it) if its value is `expected` (`None`: if there is no such key). Returns
-    /// whether it did, and what was there before. Linearizable with every write of a value.
+    /// Atomically sets `key` to `new` if its current value is `expected`. If `expected` is `None`,
+    /// the key must not exist. If `new` is `None`, the key is deleted. Returns whether the swap
+    /// happened, and the previous value. The operation is linearizable with all writes of a value,
+    /// including plain puts.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -214,7 +223,7 @@ impl RawClient {
         }
     }
 
-    /// How long `key` still lives.
+    /// Returns the remaining TTL of `key`.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -225,7 +234,7 @@ impl RawClient {
         }
     }
 
-    /// A checksum over the pairs of `range` in column family `default`.
+    /// Returns a checksum of the pairs in `range`, in column family `default`.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -237,7 +246,8 @@ impl RawClient {
     }
 }
 
-/// A call whose result is not that of its request would be a bug of `raw::Merge`.
+/// Returns the error for a response that does not match its request type, which would be a bug in
+/// `raw::Merge`.
 fn surprise(answer: &Answer) -> Error {
     Error::BadAnswer { who: "this client".to_owned(), what: format!("{answer:?}") }
 }

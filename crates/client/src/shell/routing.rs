@@ -1,5 +1,5 @@
-//! Routes for those who send requests themselves, as the load generator does: what the client knows of the cluster, and
-//! how it learns from what went wrong.
+//! Access to the region cache for callers that send their own requests, such as the load generator.
+//! They look up routes here and report failures back, which keeps the cache current.
 
 use proto::errorpb;
 use tokio::time::{Instant, sleep};
@@ -14,10 +14,12 @@ use crate::{
 };
 
 impl Client {
-    /// Where requests for `key`, a request key of `layout`, go. Asks the scheduler if that is not known.
+    /// Returns the location of `key`, which is a request key in `layout`. Queries the scheduler on
+    /// a cache miss.
     ///
     /// # Errors
-    /// Nobody says it within the time of an operation.
+    /// Returns an error if no route is found within the operation timeout, or if the scheduler
+    /// returns a non-retryable error.
     pub async fn locate(&self, layout: KeyLayout, key: &Bytes) -> Result<Location> {
         let inner = &*self.inner;
         let api_version = self.scope().api_version(layout, key);
@@ -34,7 +36,8 @@ impl Client {
             };
             let reply = inner.scheduler.route(question.clone()).await;
             let learnt = inner.routes().on_route(Some(&question), reply);
-            // Answers that are news each time and never help end here as well.
+            // Check the deadline even on success, in case the scheduler keeps returning routes that
+            // do not resolve the key.
             let is_late = inner.call.timeout <= began.elapsed();
             match learnt {
                 Ok(()) if !is_late => {}
@@ -43,18 +46,18 @@ impl Client {
                 }
                 Err(error) => return Err(error),
                 Ok(()) => {
-                    let (operation, cause) = ("a question for a route".to_owned(), None);
+                    let (operation, cause) = ("region lookup".to_owned(), None);
                     return Err(Error::Timeout { operation, after: began.elapsed(), cause });
                 }
             }
         }
     }
 
-    /// A store refused a request that went to `target`. Returns what to wait for before it is sent where
-    /// [`Client::locate`] says then.
+    /// Updates the region cache after a request to `target` failed with a region error. Returns the
+    /// backoff reason. The caller should back off, call [`Client::locate`] again, and retry.
     ///
     /// # Errors
-    /// Sending it again does not help, or may do it twice.
+    /// Returns the error if a retry cannot succeed or could execute the request twice.
     pub fn refused(&self, target: &Target, error: errorpb::Error) -> Result<Obstacle> {
         match wire::region_error(error, &target.context) {
             StoreError::Region(error) => {
@@ -68,7 +71,7 @@ impl Client {
         }
     }
 
-    /// A store did not answer a request that went to `target`.
+    /// Updates the region cache after a request to `target` received no response.
     pub fn unanswered(&self, target: &Target) {
         self.inner.routes().on_store_failure(target.context.region_id, target.store);
     }

@@ -1,14 +1,14 @@
-//! The scheduler's services, whoever of its members answers: for everybody who asks it, stores included.
+//! The scheduler (PD) client, with failover between scheduler members. Stores use it too.
 //!
-//! A question goes to the member that answered last, which is the leader in a quiet cluster, and on to the others if
-//! it does not answer in time or says that it cannot. Whoever had to go on learns the members anew on the way, and so does
-//! now and then whoever had not: others may have joined, and the one that answers may be lost next. An error names each
-//! address with its own reason.
+//! A request goes to the member that responded last, which is the leader in a stable cluster. If
+//! that member times out or is unavailable, the request moves on to the others (see `failover.rs`).
+//! If all fail, the error lists the reason for each address.
 //!
-//! Who is asked next is in `search.rs`.
+//! The member list is refreshed after each failover. It is also refreshed periodically, because new
+//! members may have joined and the current member may fail next.
 //!
-//! Invariant: every question names the cluster that answered first. Another one at the same address refuses it, and the
-//! question goes on to the next member.
+//! Invariant: every request carries the id of the cluster that responded first. A different cluster
+//! at the same address rejects the request, which then moves on to the next member.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -49,49 +49,52 @@ use crate::{
     request::{Question, Route},
 };
 
-/// How long a member may take to say who leads: another one may know it.
+/// The timeout for a quick `GetMembers` request. It is short because another member may know the
+/// leader.
 const LOOK_MAX: Duration = Duration::from_millis(200);
 
-/// How long the list of members is taken for the present one.
+/// How long the cached member list is used before it is refreshed.
 const MEMBERS_FRESH: Duration = Duration::from_secs(5);
 
-/// The time between two requests for an API mode that the first store has yet to choose.
+/// The poll interval while waiting for the first store to choose the API mode.
 const API_MODE_POLL: Duration = Duration::from_millis(100);
 
-/// The members of the scheduler of one cluster.
+/// A client for one cluster's scheduler, with failover between its members.
 #[derive(Debug)]
 pub struct Scheduler {
-    /// That of the first answer.
+    /// The cluster id, taken from the first response unless it was set explicitly.
     cluster_id: OnceCell<ClusterId>,
     /// Set once the scheduler has reported an API mode that can no longer change.
     api_mode: OnceLock<ApiMode>,
-    /// How long one member may take for one answer.
+    /// The timeout for one request to one member.
     timeout: Duration,
     security: Security,
     members: Mutex<Members>,
 }
 
-/// Addresses are `host:port`.
+/// The known scheduler members and their channels. All addresses are `host:port`.
 #[derive(Debug, Default)]
 struct Members {
-    /// What the user gave. Never forgotten: the members may advertise addresses that cannot be dialled from here.
+    /// The configured endpoints. They are always kept, because the advertised addresses may be
+    /// unreachable from this host.
     given: Vec<String>,
-    /// What the members say of themselves.
+    /// The client addresses that the members advertise.
     advertised: Vec<String>,
-    /// How many they are; 0: not known.
+    /// The number of members, or 0 if unknown.
     count: usize,
     leader: Option<String>,
-    /// Who answered last.
+    /// The member that responded most recently.
     preferred: Option<String>,
-    /// When the members were last asked for their list.
+    /// When the member list was last requested.
     asked: Option<Instant>,
-    /// Who let the last question wait in vain: an answer costs most there.
+    /// Members whose last request timed out. They are tried last, because a timeout is the most
+    /// expensive failure.
     silent: HashSet<String>,
     channels: HashMap<String, Channel>,
 }
 
 impl Members {
-    /// Whom to ask, best first, each once.
+    /// Returns the addresses to try, in order of preference and without duplicates.
     fn in_order(&self) -> Vec<String> {
         let mut order: Vec<String> = Vec::new();
         for address in
@@ -105,7 +108,8 @@ impl Members {
         order
     }
 
-    /// `address` has answered a question at `now`. Returns how long it may take to list the members, if it is to be asked that.
+    /// Records a response from `address` at `now`. If the member list should be refreshed, returns
+    /// the timeout for that request.
     fn answered(&mut self, address: &str, now: Instant) -> Option<Duration> {
         self.silent.remove(address);
         let is_known = self.preferred.as_deref() == Some(address);
@@ -117,10 +121,10 @@ impl Members {
         Some(if is_known { LOOK_MAX } else { Duration::MAX })
     }
 
-    /// `address` was the first to say who the members are.
+    /// Records the first `GetMembers` response, which came from `address`.
     fn meet(&mut self, address: String, response: &pdpb::GetMembersResponse) {
         self.learn(response);
-        // Alone it leads, whatever it calls itself.
+        // A sole member is the leader, even if it advertises a different address.
         let is_alone = response.members.len() == 1;
         if is_alone || self.leader.as_ref().is_none_or(|leader| *leader == address) {
             self.preferred = Some(address);
@@ -154,14 +158,15 @@ impl Members {
     }
 }
 
-/// A question under way. Boxed here, so that those who ask do not compile it again.
+/// An in-flight scheduler request. It is boxed so that calling crates do not compile it again.
 type Asking<'a, T> = BoxFuture<'a, Result<T>>;
 
-/// Region heartbeats, which go on for ever. Called once for each member that is asked: a stream can't be sent twice.
+/// Creates an endless stream of region heartbeats. It is called once for each member that is tried,
+/// because a stream cannot be sent twice.
 pub type Reports = Arc<dyn Fn() -> BoxStream<'static, pdpb::RegionHeartbeatRequest> + Send + Sync>;
 
-/// Reports with their headers. A type of its own, because the compiler loses the `'static` of a boxed stream that lives
-/// in a future.
+/// Adds the request header to each region heartbeat. This is a named type because the compiler
+/// loses the `'static` bound of a boxed stream that is held in a future.
 struct WithHeader {
     header: Option<pdpb::RequestHeader>,
     reports: BoxStream<'static, pdpb::RegionHeartbeatRequest>,
@@ -177,24 +182,25 @@ impl Stream for WithHeader {
     }
 }
 
-/// PD's calls. The header of a request is filled in, and one that refuses is an error.
+/// Defines methods for PD RPCs. Each fills in the request header, and converts an error in the
+/// response header to `Err`.
 macro_rules! calls {
-    ($($call:ident($request:ident) -> $answer:ident: $what:literal;)*) => {
+    ($($call:ident($request:ident) -> $response:ident: $doc:literal;)*) => {
         impl Scheduler {$(
-            #[doc = $what]
+            #[doc = $doc]
             ///
             /// # Errors
-            /// No member answers, or the scheduler refuses.
-            pub fn $call(&self, request: pdpb::$request) -> Asking<'_, pdpb::$answer> {
+            /// Returns an error if no member responds or the scheduler rejects the request.
+            pub fn $call(&self, request: pdpb::$request) -> Asking<'_, pdpb::$response> {
                 Box::pin(async move {
-                    let asked = self.ask(|channel| {
+                    let rpc = self.ask(|channel| {
                         let mut request = request.clone();
                         request.header = self.header();
                         async move { PdClient::new(channel).$call(request).await }
                     });
-                    let answer = asked.await?;
-                    check(answer.header.as_ref())?;
-                    Ok(answer)
+                    let response = rpc.await?;
+                    check(response.header.as_ref())?;
+                    Ok(response)
                 })
             }
         )*}
@@ -202,39 +208,39 @@ macro_rules! calls {
 }
 
 calls! {
-    get_members(GetMembersRequest) -> GetMembersResponse: "Who the members are, and which one leads.";
-    is_bootstrapped(IsBootstrappedRequest) -> IsBootstrappedResponse: "Whether the cluster has a store.";
-    bootstrap(BootstrapRequest) -> BootstrapResponse: "Makes a store the first one of a new cluster.";
-    alloc_id(AllocIdRequest) -> AllocIdResponse: "Ids that nobody else has or will have.";
-    put_store(PutStoreRequest) -> PutStoreResponse: "Makes a store known, or its new address.";
-    get_store(GetStoreRequest) -> GetStoreResponse: "A store, and what it last reported.";
-    get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse: "All stores.";
-    store_heartbeat(StoreHeartbeatRequest) -> StoreHeartbeatResponse: "What a store says of itself.";
-    report_min_resolved_ts(ReportMinResolvedTsRequest) -> ReportMinResolvedTsResponse: "Up to where a store knows all commits.";
-    get_region(GetRegionRequest) -> GetRegionResponse: "The region that has a key.";
-    get_prev_region(GetRegionRequest) -> GetRegionResponse: "The region before the one that has a key.";
-    get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse: "The region with an id.";
-    scan_regions(ScanRegionsRequest) -> ScanRegionsResponse: "Regions in order.";
-    split_regions(SplitRegionsRequest) -> SplitRegionsResponse: "Has regions begin at keys.";
-    ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse: "Ids for new regions and their peers.";
-    report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse: "Says what a region was split into.";
-    get_cluster_config(GetClusterConfigRequest) -> GetClusterConfigResponse: "What is configured for the cluster.";
-    get_min_ts(GetMinTsRequest) -> GetMinTsResponse: "A timestamp later than all that were given out.";
-    get_gc_safe_point(GetGcSafePointRequest) -> GetGcSafePointResponse: "Below it nobody reads any more.";
-    update_gc_safe_point(UpdateGcSafePointRequest) -> UpdateGcSafePointResponse: "Says that nobody reads below a timestamp any more.";
-    update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse: "A service's wish that versions stay.";
+    get_members(GetMembersRequest) -> GetMembersResponse: "Returns the scheduler members and their leader.";
+    is_bootstrapped(IsBootstrappedRequest) -> IsBootstrappedResponse: "Returns whether the cluster has been bootstrapped.";
+    bootstrap(BootstrapRequest) -> BootstrapResponse: "Bootstraps a new cluster with its first store.";
+    alloc_id(AllocIdRequest) -> AllocIdResponse: "Allocates cluster-wide unique ids.";
+    put_store(PutStoreRequest) -> PutStoreResponse: "Registers a store or updates its metadata, such as its address.";
+    get_store(GetStoreRequest) -> GetStoreResponse: "Returns a store's metadata and latest statistics.";
+    get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse: "Returns all stores.";
+    store_heartbeat(StoreHeartbeatRequest) -> StoreHeartbeatResponse: "Sends a store heartbeat.";
+    report_min_resolved_ts(ReportMinResolvedTsRequest) -> ReportMinResolvedTsResponse: "Reports a store's minimum resolved timestamp.";
+    get_region(GetRegionRequest) -> GetRegionResponse: "Returns the region that contains a key.";
+    get_prev_region(GetRegionRequest) -> GetRegionResponse: "Returns the region before the one that contains a key.";
+    get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse: "Returns the region with the given id.";
+    scan_regions(ScanRegionsRequest) -> ScanRegionsResponse: "Returns the regions in a range, in key order.";
+    split_regions(SplitRegionsRequest) -> SplitRegionsResponse: "Splits regions at the given keys.";
+    ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse: "Allocates region and peer ids for a split.";
+    report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse: "Reports the regions that resulted from a split.";
+    get_cluster_config(GetClusterConfigRequest) -> GetClusterConfigResponse: "Returns the cluster configuration.";
+    get_min_ts(GetMinTsRequest) -> GetMinTsResponse: "Returns a timestamp greater than all issued timestamps.";
+    get_gc_safe_point(GetGcSafePointRequest) -> GetGcSafePointResponse: "Returns the GC safe point.";
+    update_gc_safe_point(UpdateGcSafePointRequest) -> UpdateGcSafePointResponse: "Advances the GC safe point.";
+    update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse: "Sets a service safe point, which holds back GC.";
 }
 
-/// Calls of our own scheduler. The cluster that a request names is filled in. A scheduler without such a call refuses with
-/// [`Code::Unsupported`].
+/// Defines methods for tinykv's own scheduler RPCs. Each fills in the cluster id. A scheduler that
+/// lacks the RPC returns [`Code::Unsupported`].
 macro_rules! own_calls {
-    ($($call:ident($request:ident) -> $answer:ident: $what:literal;)*) => {
+    ($($call:ident($request:ident) -> $response:ident: $doc:literal;)*) => {
         impl Scheduler {$(
-            #[doc = $what]
+            #[doc = $doc]
             ///
             /// # Errors
-            /// No member answers, or the scheduler refuses.
-            pub fn $call(&self, request: internal::$request) -> Asking<'_, internal::$answer> {
+            /// Returns an error if no member responds or the scheduler rejects the request.
+            pub fn $call(&self, request: internal::$request) -> Asking<'_, internal::$response> {
                 Box::pin(self.ask(move |channel| {
                     let mut request = request.clone();
                     request.cluster_id = self.cluster_id().0;
@@ -247,18 +253,18 @@ macro_rules! own_calls {
 
 own_calls! {
     choose_api_mode(ChooseApiModeRequest) -> ChooseApiModeResponse: "Sets the API mode of an empty cluster that has none yet.";
-    join(JoinRequest) -> JoinResponse: "A store takes its place in the cluster.";
-    stay(StayRequest) -> StayResponse: "A store that has its place says so again.";
-    get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "The cluster's feature level, and those that stores know.";
+    join(JoinRequest) -> JoinResponse: "Registers a store with the cluster.";
+    stay(StayRequest) -> StayResponse: "Renews the registration of a store that has already joined.";
+    get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "Returns the cluster's feature level and the levels that stores support.";
     raise_feature_level(RaiseFeatureLevelRequest) -> FeatureLevels: "Raises the cluster's feature level.";
 }
 
 impl Scheduler {
-    /// The scheduler behind `endpoints`, each of them one address or several, asked in plain text. Dials nobody before the first
-    /// question.
+    /// Creates a plaintext client for the scheduler at `endpoints`. Each entry may contain one or
+    /// more addresses. No connection is opened until the first request.
     ///
     /// # Errors
-    /// An address that is none.
+    /// Returns an error if an address is invalid.
     pub fn new<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         timeout: Duration,
@@ -266,10 +272,11 @@ impl Scheduler {
         Scheduler::with_security(endpoints, timeout, Security::default())
     }
 
-    /// The same, asked with `security`.
+    /// Creates a client like [`Scheduler::new`], but uses TLS if `security` has certificates.
     ///
     /// # Errors
-    /// An address that is none, or that asks for TLS when there are no certificates.
+    /// Returns an error if an address is invalid, or if it requires TLS and `security` has no
+    /// certificates.
     pub fn with_security<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         timeout: Duration,
@@ -296,52 +303,53 @@ impl Scheduler {
         Scheduler { cluster_id: OnceCell::from(id), ..self }
     }
 
-    /// Which cluster it is of: that of the first answer, and 0 before it.
+    /// Returns the cluster id, or 0 if it is not known yet.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id.get().copied().unwrap_or_default()
     }
 
-    /// How long an answer may take.
+    /// Returns the timeout for one request to one member.
     pub(super) fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// How it is asked, and how stores are dialled.
+    /// Returns the TLS configuration, which applies to both scheduler and store connections.
     pub fn security(&self) -> &Security {
         &self.security
     }
 
-    /// The header of a request.
+    /// Returns a request header with the cluster id.
     pub(super) fn header(&self) -> Option<pdpb::RequestHeader> {
         let cluster_id = self.cluster_id().0;
         Some(pdpb::RequestHeader { cluster_id, ..pdpb::RequestHeader::default() })
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().expect("no code under this lock panics")
+        self.members.lock().expect("scheduler members mutex poisoned")
     }
 
-    /// Whom to ask, best first.
+    /// Returns the member addresses to try, in order of preference.
     pub(super) fn in_order(&self) -> Vec<String> {
         self.members().in_order()
     }
 
-    /// The addresses that the user gave.
+    /// Returns the configured endpoints.
     pub(super) fn given(&self) -> Vec<String> {
         self.members().given.clone()
     }
 
-    /// A connection to a member.
+    /// Returns the channel to the member at `address`.
     pub(super) fn channel(&self, address: &str) -> Result<Channel> {
         self.members().channel(address, self.timeout, &self.security)
     }
 
-    /// Finds out which cluster this is, unless that is known. Who comes meanwhile waits for the same answer.
+    /// Fetches the cluster id unless it is already known. Concurrent callers share one request.
     pub(super) async fn meet(&self) -> Result<()> {
         self.cluster_id.get_or_try_init(|| self.ask_everybody()).await.map(drop)
     }
 
-    /// Asks all addresses at once who the members are; the first answer counts.
+    /// Sends `GetMembers` to all addresses concurrently, and returns the cluster id from the first
+    /// successful response.
     async fn ask_everybody(&self) -> Result<ClusterId> {
         let mut asked = FuturesUnordered::new();
         for address in self.in_order() {
@@ -366,7 +374,8 @@ impl Scheduler {
         Err(Error::SchedulerUnreachable { failures })
     }
 
-    /// Notes that `address` answered, and learns the members anew if that is somebody else than before, or their list is old.
+    /// Records a response from `address`. Refreshes the member list if a different member responded
+    /// than last time, or if the list is stale.
     pub(super) async fn answered(&self, address: &str) {
         let Some(patience) = self.members().answered(address, Instant::now()) else { return };
         let Ok(channel) = self.channel(address) else { return };
@@ -375,18 +384,20 @@ impl Scheduler {
         }
     }
 
-    /// Notes that `address` has not answered in time.
+    /// Records that a request to `address` timed out.
     pub(super) fn fell_silent(&self, address: &str) {
         self.members().silent.insert(address.to_owned());
     }
 
-    /// Whether there is one member, as far as is known. A new cluster may not have listed all of them yet.
+    /// Returns whether the scheduler appears to have a single member. The configured endpoints
+    /// count too, because a new cluster may not list all its members yet.
     pub(super) fn is_alone(&self) -> bool {
         let members = self.members();
         members.count < 2 && members.given.len() < 2
     }
 
-    /// Asks all members who leads, and where they are now. The first counts that knows a leader who is not silent.
+    /// Queries all members concurrently for the leader and the current addresses. Returns the first
+    /// reported leader that is not marked unresponsive.
     pub(super) async fn look_for_leader(&self) -> Option<String> {
         let mut asked = FuturesUnordered::new();
         for address in self.in_order() {
@@ -408,7 +419,7 @@ impl Scheduler {
         None
     }
 
-    /// Asks one member after the other until one answers.
+    /// Sends a request to each member in turn until one responds.
     pub(super) async fn ask<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -432,10 +443,10 @@ impl Scheduler {
         }
     }
 
-    /// Opens a stream of region heartbeats; returns what is said on it.
+    /// Opens a region heartbeat stream, and returns the stream of responses.
     ///
     /// # Errors
-    /// No member takes them.
+    /// Returns an error if no member accepts the stream.
     pub fn region_heartbeat(
         &self,
         reports: Reports,
@@ -449,10 +460,10 @@ impl Scheduler {
         })
     }
 
-    /// Answers a call's question about routes.
+    /// Resolves a route query.
     ///
     /// # Errors
-    /// No member answers, or the scheduler refuses.
+    /// Returns an error if no member responds or the scheduler rejects the request.
     pub async fn route(&self, question: Question) -> Result<Route> {
         let request = |region_key| pdpb::GetRegionRequest { region_key, ..Default::default() };
         match question {
@@ -473,10 +484,10 @@ impl Scheduler {
         }
     }
 
-    /// What is fixed or latched for the whole cluster, as our own scheduler says it.
+    /// Returns the cluster's API mode and key mode.
     ///
     /// # Errors
-    /// No member answers; a PD, which has no such call, refuses with [`Code::Unsupported`].
+    /// Returns an error if no member responds. PD lacks this RPC and returns [`Code::Unsupported`].
     pub fn get_cluster_state(&self) -> Asking<'_, internal::GetClusterStateResponse> {
         Box::pin(self.ask(move |channel| {
             let request = internal::GetClusterStateRequest { cluster_id: self.cluster_id().0 };
@@ -484,10 +495,11 @@ impl Scheduler {
         }))
     }
 
-    /// Latches the key mode, unless that is done; returns the one that holds.
+    /// Pins the cluster's key mode to `wanted`, unless it is already pinned. Returns the key mode
+    /// in effect.
     ///
     /// # Errors
-    /// No member answers, or the scheduler refuses.
+    /// Returns an error if no member responds or the scheduler rejects the request.
     pub fn latch_key_mode(&self, wanted: KeyMode) -> Asking<'_, internal::LatchKeyModeResponse> {
         let wanted = wire::key_mode_to_proto(Some(wanted)).into();
         Box::pin(self.ask(move |channel| {
@@ -497,10 +509,12 @@ impl Scheduler {
         }))
     }
 
-    /// Says what a store has seen of ids and timestamps. The cluster id of `seen` is filled in.
+    /// Reports the highest ids and timestamps that a store has seen. Fills in the cluster id of
+    /// `seen`.
     ///
     /// # Errors
-    /// No member answers, or the scheduler refuses; one of the first release, and a PD, with [`Code::Unsupported`].
+    /// Returns an error if no member responds or the scheduler rejects the request. PD and the
+    /// first tinykv release return [`Code::Unsupported`].
     pub fn report_seen(
         &self,
         seen: internal::ReportSeenRequest,
@@ -511,10 +525,11 @@ impl Scheduler {
         }))
     }
 
-    /// A scheduler without data asks to be taken in. The cluster id of `request` is filled in.
+    /// Requests that a scheduler with an empty data directory be added as a member. Fills in the
+    /// cluster id of `request`.
     ///
     /// # Errors
-    /// No member answers, or the leader refuses.
+    /// Returns an error if no member responds or the leader rejects the request.
     pub fn take_in(
         &self,
         request: internal::TakeInRequest,
@@ -526,10 +541,11 @@ impl Scheduler {
         }))
     }
 
-    /// What a member knows of the others.
+    /// Returns the responding member's identity and its view of the membership, including learners.
     ///
     /// # Errors
-    /// No member answers; one of the first release, and a PD, refuses with [`Code::Unsupported`].
+    /// Returns an error if no member responds. PD and the first tinykv release return
+    /// [`Code::Unsupported`].
     pub fn introduce(&self) -> Asking<'_, internal::IntroduceResponse> {
         let request = internal::IntroduceRequest {};
         Box::pin(self.ask(move |channel| async move {
@@ -537,10 +553,10 @@ impl Scheduler {
         }))
     }
 
-    /// Sends a member of the scheduler away.
+    /// Removes a scheduler member.
     ///
     /// # Errors
-    /// No member answers, or the leader refuses.
+    /// Returns an error if no member responds or the leader rejects the request.
     pub fn remove_member(&self, member_id: u64) -> Asking<'_, internal::MemberDone> {
         Box::pin(self.ask(move |channel| {
             let request = internal::MemberRequest { cluster_id: self.cluster_id().0, member_id };
@@ -548,10 +564,10 @@ impl Scheduler {
         }))
     }
 
-    /// Has a member of the scheduler lead; 0: any other than now.
+    /// Transfers scheduler leadership to `member_id`, or to any other member if it is 0.
     ///
     /// # Errors
-    /// No member answers, or the leader refuses.
+    /// Returns an error if no member responds or the leader rejects the request.
     pub fn transfer_leader(&self, member_id: u64) -> Asking<'_, internal::MemberDone> {
         Box::pin(self.ask(move |channel| {
             let request = internal::MemberRequest { cluster_id: self.cluster_id().0, member_id };
@@ -559,10 +575,11 @@ impl Scheduler {
         }))
     }
 
-    /// What would be done about regions if stores were given up.
+    /// Returns the plan for recovering regions from the loss of the given stores, without executing
+    /// it.
     ///
     /// # Errors
-    /// No member answers, or the scheduler refuses.
+    /// Returns an error if no member responds or the scheduler rejects the request.
     pub fn plan_recovery(&self, lost: internal::StoresLost) -> Asking<'_, internal::RecoveryPlan> {
         Box::pin(self.ask(move |channel| {
             let lost = lost.clone();
@@ -570,10 +587,11 @@ impl Scheduler {
         }))
     }
 
-    /// Gives stores up for good, and has regions brought back that have lost their majority.
+    /// Permanently removes the lost stores, and starts recovering the regions that lost their
+    /// quorum.
     ///
     /// # Errors
-    /// No member answers, or the scheduler refuses.
+    /// Returns an error if no member responds or the scheduler rejects the request.
     pub fn begin_recovery(
         &self,
         lost: internal::StoresLost,
@@ -584,10 +602,10 @@ impl Scheduler {
         }))
     }
 
-    /// How far a recovery is.
+    /// Returns the progress of a quorum loss recovery.
     ///
     /// # Errors
-    /// No member answers.
+    /// Returns an error if no member responds.
     pub fn show_recovery(
         &self,
         request: internal::ShowRecovery,
@@ -597,13 +615,13 @@ impl Scheduler {
         }))
     }
 
-    /// What is fixed or latched for the whole cluster. A PD has no such call and holds what its stores say; v1 is
-    /// their default.
+    /// Returns the cluster's API mode and key mode. PD lacks this RPC and leaves the mode to the
+    /// stores, so assume their default of v1.
     pub(super) async fn cluster_state(&self) -> Result<ClusterState> {
         match self.get_cluster_state().await {
             Ok(state) => {
                 let api_mode = wire::api_mode(state.api_mode).ok_or_else(|| {
-                    let message = format!("the cluster's API mode has number {}", state.api_mode);
+                    let message = format!("unknown cluster API mode {}", state.api_mode);
                     Error::Scheduler { code: Code::Unsupported, message }
                 })?;
                 if !state.api_mode_undecided {
@@ -619,15 +637,16 @@ impl Scheduler {
         }
     }
 
-    /// The cluster's API mode. `None`: the scheduler has not been asked, or the first store had not chosen a mode yet.
+    /// Returns the cached API mode, or `None` if it has not been fetched or the first store has not
+    /// chosen it yet.
     pub(super) fn api_mode(&self) -> Option<ApiMode> {
         self.api_mode.get().copied()
     }
 
-    /// Waits until the cluster has its final API mode. Returns what is left of `timeout`.
+    /// Waits until the cluster's API mode is decided. Returns the remainder of `timeout`.
     ///
     /// # Errors
-    /// No store has started in that time, or the scheduler rejects the request.
+    /// Returns an error if no store starts in time, or if the scheduler rejects the request.
     pub(super) fn wait_for_api_mode(&self, timeout: Duration) -> Asking<'_, Duration> {
         Box::pin(async move {
             let began = Instant::now();
@@ -675,16 +694,16 @@ fn region_route(answer: Result<pdpb::GetRegionResponse>) -> Result<Route> {
     })
 }
 
-/// The cluster that an answer speaks for; the reason if it cannot be used.
+/// Returns the cluster id in a `GetMembers` response, or the reason why the response is unusable.
 fn cluster_of(response: &pdpb::GetMembersResponse) -> Result<ClusterId, String> {
     check(response.header.as_ref()).map_err(|error| error.to_string())?;
     match response.header.as_ref().map_or(0, |header| header.cluster_id) {
-        0 => Err("names no cluster".to_owned()),
+        0 => Err("response has no cluster id".to_owned()),
         id => Ok(ClusterId(id)),
     }
 }
 
-/// An answer in time, or the reason in a few words.
+/// Awaits an RPC with a timeout. Returns the response, or a short description of the failure.
 async fn within<T>(
     timeout: Duration,
     asked: impl Future<Output = Result<Response<T>, Status>>,
@@ -696,12 +715,12 @@ async fn within<T>(
     }
 }
 
-/// Whether another member may do better.
+/// Returns whether the request should be retried on another member.
 pub(super) fn is_elsewhere(status: &Status) -> bool {
     dial::is_transport(status) || status.code() == GrpcCode::Unavailable
 }
 
-/// A refusal by status.
+/// Converts a gRPC error status from the scheduler into an [`Error::Scheduler`].
 pub fn refusal(status: &Status) -> Error {
     let (code, message) = wire::coded(status.message());
     let code = code.unwrap_or(match status.code() {
@@ -716,10 +735,10 @@ pub fn refusal(status: &Status) -> Error {
     }
 }
 
-/// A refusal in the header of an answer.
+/// Checks a PD response header for an error.
 ///
 /// # Errors
-/// There is one.
+/// Returns [`Error::Scheduler`] if the header contains an error.
 pub fn check(header: Option<&pdpb::ResponseHeader>) -> Result<()> {
     let Some(error) = header.and_then(|header| header.error.as_ref()) else { return Ok(()) };
     let (code, message) = wire::coded(&error.message);
@@ -763,7 +782,7 @@ mod tests {
         members.silent.insert("b:1".into());
         assert_eq!(members.in_order(), ["c:1", "a:1", "b.local:1", "b:1"]);
         members.silent.clear();
-        // An answer without members forgets nobody.
+        // An empty member list does not clear the known addresses.
         members.learn(&pdpb::GetMembersResponse::default());
         assert_eq!(members.in_order(), ["b:1", "a:1", "b.local:1", "c:1"]);
     }
@@ -787,8 +806,8 @@ mod tests {
         );
         assert_eq!(refusal(&Status::unimplemented("")).code(), Code::Unsupported);
         assert_eq!(
-            refusal(&Status::unknown("it broke")).to_string(),
-            "the scheduler says: it broke"
+            refusal(&Status::unknown("internal failure")).to_string(),
+            "scheduler error: internal failure"
         );
         let header = |kind: pdpb::ErrorType| pdpb::ResponseHeader {
             cluster_id: 1,
@@ -804,17 +823,17 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_there_is_said_for_each_address() {
-        // Port 1 is privileged and nobody listens on it.
+        // Port 1 is privileged, so nothing should be listening on it.
         for (endpoints, text) in [
             (
                 &["127.0.0.1:1", "http://localhost:1"][..],
-                "127.0.0.1:1 refused, localhost:1 refused",
+                "127.0.0.1:1 connection refused, localhost:1 connection refused",
             ),
-            (&[], "no address was given"),
+            (&[], "no endpoints given"),
         ] {
             let scheduler = Scheduler::new(endpoints, Duration::from_secs(3)).unwrap();
             let error = scheduler.meet().await.unwrap_err();
-            assert_eq!(error.to_string(), format!("no scheduler answered: {text}"));
+            assert_eq!(error.to_string(), format!("scheduler unavailable: {text}"));
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Whom of the scheduler's members to ask next, for one answer.
+//! Failover between scheduler members for one request.
 //!
-//! Of several members one leads, or will soon, and the others pass questions on to it. One that leads and is lost without a
-//! word costs everybody [`SILENCE_MAX`], and the others pass questions on in vain until they have elected the next one. So
-//! from then on nobody is waited for for long, and between two questions all are asked who leads now.
+//! Followers forward requests to the leader. If the leader fails without closing its connections, a
+//! request first waits for [`MEMBER_TIMEOUT`], and forwarding keeps failing until a new leader is
+//! elected. After such a timeout, attempts therefore use a shorter timeout, and all members are
+//! polled for the new leader between attempts.
 //!
-//! All are asked again and again until the next leader must have been elected ([`LEADERLESS_MAX`]).
+//! The members are retried until an election should have completed ([`LEADERLESS_MAX`]).
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,34 +15,36 @@ use types::Code;
 use super::scheduler::Scheduler;
 use crate::{Error, Result, error::EndpointFailure};
 
-/// How long a member may be silent that is not the only one.
+/// The timeout for one attempt when the scheduler has several members.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// The same while a leader is elected.
+/// The timeout for one attempt during a leader election.
 const ELECTION_SILENCE_MAX: Duration = Duration::from_millis(250);
 
-/// How long that is so: if nobody has answered by then, answers may take longer here.
+/// How long `ELECTION_ATTEMPT_TIMEOUT` applies. If no member has responded by then, the network may
+/// just be slow.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
 
-/// How long a scheduler of several members may have no leader. Usually it is two seconds.
+/// How long to keep retrying while a multi-member scheduler has no leader. An election usually
+/// takes two seconds.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 
-/// The time between two questions while there may be no leader.
+/// The delay between attempts while there may be no leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The way to one answer.
+/// The failover state of one request.
 pub(super) struct Search<'a> {
     scheduler: &'a Scheduler,
     began: Instant,
-    /// Who is still to be asked in this round; `None`: nobody was asked yet.
+    /// The addresses left to try in this round, or `None` if the round has not started.
     left: Option<VecDeque<String>>,
-    /// Perhaps nobody leads.
+    /// Whether an election may be in progress.
     is_leaderless: bool,
-    /// Who was asked in this round because others say that he leads.
+    /// The address that was tried in this round because other members reported it as the leader.
     leader: Option<String>,
-    /// Those of this round.
+    /// The failures in this round.
     failures: Vec<EndpointFailure>,
-    /// Addresses at which another cluster has responded.
+    /// Addresses at which a different cluster responded.
     foreign: Vec<String>,
 }
 
@@ -59,10 +62,10 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whom to ask next, and how long to wait for him.
+    /// Returns the next address to try and the timeout for that attempt.
     ///
     /// # Errors
-    /// All have been asked for long enough.
+    /// Returns `SchedulerUnreachable` if all members have failed and the retry period is over.
     pub(super) async fn next(&mut self) -> Result<(String, Duration)> {
         loop {
             if self.is_leaderless {
@@ -91,7 +94,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// How long a member may take for an answer.
+    /// Returns the timeout for one attempt.
     pub(super) fn patience(&self) -> Duration {
         let timeout = self.scheduler.timeout();
         match self.scheduler.is_alone() {
@@ -103,18 +106,19 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A member can't answer.
+    /// Records that a member could not serve the request.
     pub(super) fn refused(&mut self, endpoint: String, reason: String) {
-        // Who leads may be asked twice.
+        // The leader may be tried twice in one round, so keep only its latest failure.
         self.failures.retain(|failure| failure.endpoint != endpoint);
         self.failures.push(EndpointFailure { endpoint, reason });
     }
 
-    /// The server at `endpoint` has rejected the request. If it belongs to another cluster, which may have taken over the old
-    /// address of a member, the search goes on.
+    /// Handles a rejection from the server at `endpoint`. Failover continues if the server belongs
+    /// to another cluster, which may have taken over a member's old address.
     ///
     /// # Errors
-    /// `error`, if no other member would respond differently or if all given addresses belong to another cluster.
+    /// Returns `error` if no other member would respond differently, or if all configured endpoints
+    /// belong to another cluster.
     pub(super) fn rejected(&mut self, endpoint: String, error: Error) -> Result<()> {
         if error.code() != Code::ClusterMismatch {
             return Err(error);
@@ -127,9 +131,10 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// A member has not answered in time.
+    /// Records that an attempt timed out.
     pub(super) fn fell_silent(&mut self, endpoint: String, patience: Duration) {
-        // While there is no leader others wait for one, too.
+        // A short timeout during an election does not mark the member unresponsive, because it may
+        // be waiting for a leader too.
         if ELECTION_SILENCE_MAX < patience {
             self.scheduler.fell_silent(&endpoint);
         }

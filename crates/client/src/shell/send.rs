@@ -1,4 +1,4 @@
-//! One request to one store: protobuf there and back.
+//! Sends one request to a store, converting the request to protobuf and the response back.
 
 use std::collections::HashMap;
 
@@ -12,10 +12,10 @@ use crate::{
     request::{Failure, Reply, StoreError, Target},
 };
 
-/// The TTL in seconds of each request key of a batch put. 0 means no expiry.
+/// The TTL in seconds for each request key of a batch put. 0 means no expiry.
 pub(super) type Ttls = HashMap<Bytes, u64>;
 
-/// Sends `request` and turns what comes back into a reply, or into a failure if nothing does.
+/// Sends `request` to a store. Returns the store's reply, or a `Failure` if there is none.
 pub(super) async fn to_store(
     connection: Connection,
     target: &Target,
@@ -28,21 +28,22 @@ pub(super) async fn to_store(
     answered.or_else(|status| judge(&status).map(Err))
 }
 
-/// What a gRPC status means for the request.
+/// Classifies a gRPC error status as an error from the store or as a transport failure.
 pub(super) fn judge(status: &Status) -> Result<StoreError, Failure> {
     if dial::is_transport(status) {
         return Err(dial::failure(status));
     }
     let (code, message) = wire::coded(status.message());
     match (status.code(), code) {
-        // Clients take no other sign for "unknown" on a unary call, so the server sends it as unavailable.
+        // The server reports an undetermined outcome with status `Unavailable`, because TiKV
+        // clients recognise no other signal for it on a unary RPC.
         (_, Some(Code::Undetermined)) => {
             Ok(StoreError::Region(RegionError::Undetermined { reason: message }))
         }
         (GrpcCode::Unimplemented, _) => {
             Ok(StoreError::Refused { code: Code::Unsupported, message })
         }
-        // Refused by the limit of a message's bytes, here or there, before anything was done.
+        // The client or the server rejected the message for its size, before anything was executed.
         (GrpcCode::OutOfRange, _) => Ok(StoreError::Refused { code: Code::EntryTooLarge, message }),
         (GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition, code) => {
             Ok(StoreError::Refused { code: code.unwrap_or(Code::InvalidRequest), message })
@@ -50,12 +51,13 @@ pub(super) fn judge(status: &Status) -> Result<StoreError, Failure> {
         (GrpcCode::PermissionDenied | GrpcCode::Unauthenticated, code) => {
             Ok(StoreError::Refused { code: code.unwrap_or(Code::Unsupported), message })
         }
-        // Whatever else a server or a proxy says, the request may have gone through.
+        // After any other status from a server or proxy, the request may have been executed.
         _ => Err(Failure::NoAnswer(dial::reason(status))),
     }
 }
 
-/// What the errors of an answer say, if there are any. Every answer has a region error; most have a text as well.
+/// Checks the error fields of a response. Every response type has a region error field, and most
+/// also have an error string.
 fn check(
     region_error: Option<Box<errorpb::Error>>,
     error: &str,
@@ -138,7 +140,7 @@ async fn exchange(
             check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
         }
         Request::Scan { cf, range, limit, keys_only, direction } => {
-            // In reverse the wire's "start" is the upper bound.
+            // In a reverse scan, `start_key` is the upper bound.
             let (start_key, end_key, reverse) = match direction {
                 Direction::Forward => (range.start, range.end, false),
                 Direction::Reverse => (range.end, range.start, true),

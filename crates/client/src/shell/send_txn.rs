@@ -1,4 +1,5 @@
-//! One command of a transaction to one store: protobuf there and back.
+//! Sends one transactional command to a store, converting the command to protobuf and the response
+//! back.
 
 use proto::kvrpcpb as pb;
 use tonic::Status;
@@ -14,7 +15,7 @@ use crate::{
     },
 };
 
-/// Sends `command` and turns the answer into one that calls understand.
+/// Sends `command` and converts the protobuf response into a store reply.
 pub(super) async fn exchange(
     store: &Connection,
     mut context: pb::Context,
@@ -49,13 +50,13 @@ pub(super) async fn exchange(
             let answer = store.send(request).await?;
             refused(answer.region_error, answer.error, at).and_then(|errors| match errors[..] {
                 [] => pairs(answer.pairs),
-                // The pairs only say so once more.
+                // The pairs only repeat the response-level error.
                 _ => Ok(Answered::refused(errors)),
             })
         }
         Command::Scan { range, limit, keys_only, direction, at: ReadAt { version, resolved } } => {
             context.resolved_locks = resolved.into_iter().map(|ts| ts.0).collect();
-            // In reverse the wire's "start" is the upper bound.
+            // In a reverse scan, `start_key` is the upper bound.
             let (start_key, end_key, reverse) = match direction {
                 Direction::Forward => (range.start, range.end, false),
                 Direction::Reverse => (range.end, range.start, true),
@@ -120,7 +121,7 @@ pub(super) async fn exchange(
                 if answer.values.len() != keys.len() || answer.not_founds.len() != keys.len() {
                     let found = answer.values.len();
                     return Err(StoreError::Nonsense(format!(
-                        "{found} values of {} keys",
+                        "got {found} values for {} keys",
                         keys.len()
                     )));
                 }
@@ -283,7 +284,8 @@ fn check_to_proto(check: CheckStatus, context: pb::Context) -> pb::CheckTxnStatu
     }
 }
 
-/// All of it, or none.
+/// Builds the response to an all-or-nothing command: `reply` if there are no key errors, and only
+/// the errors otherwise.
 fn whole(errors: Vec<KeyError>, reply: Reply) -> Answered {
     if errors.is_empty() { Answered::ok(reply) } else { Answered::refused(errors) }
 }
@@ -295,7 +297,7 @@ fn region(
     error.map_or(Ok(()), |error| Err(wire::region_error(*error, context)))
 }
 
-/// Why a whole request was refused because of the state of a key, if it was.
+/// Returns the response-level key error, if any. Fails if there is a region error.
 fn refused(
     region_error: Option<Box<proto::errorpb::Error>>,
     error: Option<Box<pb::KeyError>>,
@@ -309,7 +311,8 @@ fn key_errors(errors: Vec<pb::KeyError>) -> Result<Vec<KeyError>, StoreError> {
     errors.into_iter().map(key_error).collect()
 }
 
-/// Why the state of a key is against a request; as an error what has nothing to do with a key.
+/// Converts a protobuf key error. Returns `Err` for errors that concern the request rather than the
+/// state of a key.
 fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
     Ok(if let Some(locked) = error.locked {
         KeyError::Locked(Box::new(lock(*locked)))
@@ -333,7 +336,7 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
     } else if error.primary_mismatch.is_some() {
         KeyError::NotPrimary
     } else if !error.abort.is_empty() {
-        // What our own servers refuse for another reason than a key has a code.
+        // tinykv servers include an error code when the rejection is unrelated to a key.
         match wire::coded(&error.abort) {
             (Some(code), message) => return Err(StoreError::Refused { code, message }),
             (None, message) => KeyError::Aborted(message),
@@ -360,7 +363,7 @@ fn lock(info: pb::LockInfo) -> Lock {
     }
 }
 
-/// Pairs, and locks beside their keys.
+/// Separates the pairs of a read response from its per-key errors, such as locks.
 fn pairs(pairs: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for pair in pairs {
@@ -372,7 +375,8 @@ fn pairs(pairs: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
     Ok(Answered { errors, ..Answered::ok(Reply::Pairs(found)) })
 }
 
-/// The pairs before the first lock, and all locks: the scan goes on at the first.
+/// Returns the pairs before the first lock, along with all locks. The scan resumes at the first
+/// lock.
 fn pairs_before_lock(all: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
     let before = all.iter().take_while(|pair| pair.error.is_none()).count();
     let mut answered = pairs(all)?;
@@ -382,7 +386,7 @@ fn pairs_before_lock(all: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
     Ok(answered)
 }
 
-/// Some stores name the key of a lock only beside it.
+/// Fills in a lock's key if it is missing. Some stores set the key only in the enclosing pair.
 fn with_key(mut error: KeyError, key: Bytes) -> KeyError {
     if let KeyError::Locked(lock) = &mut error
         && lock.key.is_empty()
@@ -429,7 +433,7 @@ mod tests {
                 message: "this cluster holds raw data".into()
             })
         );
-        assert_eq!(key_error(abort("it is over")), Ok(KeyError::Aborted("it is over".into())));
+        assert_eq!(key_error(abort("txn aborted")), Ok(KeyError::Aborted("txn aborted".into())));
         let missing = pb::KeyError {
             retryable: "no lock".into(),
             txn_lock_not_found: Some(pb::TxnLockNotFound { key: "k".into() }),

@@ -1,11 +1,14 @@
-//! Dialling stores that may be gone without a word: their machine is off, or the network to them is cut.
+//! Fast failure detection for stores that stop responding, for example after a power loss or a
+//! network partition.
 //!
-//! Where nobody refuses a connection, dialling takes as long as it may, and whoever waits for it could ask another store
-//! meanwhile. So nobody waits for longer than a store takes that is there. The dialling goes on by itself, and until it is
-//! over everybody else hears at once that the store is silent.
+//! A connection attempt to such a store is not refused, so it blocks until the connect timeout,
+//! although the caller could try another peer. Callers therefore wait only as long as a healthy
+//! store needs to accept. The attempt continues in the background, and other callers fail
+//! immediately until it finishes.
 //!
-//! If the machine vanishes later, the system notices: that of the other machine acknowledges what it gets, however much the
-//! programs on both have to do. A probe of theirs would take a busy client for a dead store.
+//! Established connections rely on TCP keepalive and the TCP user timeout. The kernel acknowledges
+//! packets however busy either process is, whereas a busy client could mistake a delayed
+//! application-level ping for a dead store.
 
 use std::{
     io,
@@ -17,22 +20,22 @@ use socket2::{SockRef, TcpKeepalive};
 use tls::Stream;
 use tokio::time::{Instant, timeout};
 
-/// How long who dials a store waits for it at first. Within a site a connection takes a millisecond, around the world half a
-/// second.
+/// How long a caller initially waits for a connection. Connecting takes about a millisecond within
+/// a data centre, and up to half a second across the world.
 const PROMPT: Duration = Duration::from_millis(500);
 
-/// When nothing has come from a store for so long, its system is probed, as often until something comes.
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
 const PROBED_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection ends on which nothing was acknowledged for so long: another store leads within two seconds, and nobody should
-/// wait for much longer.
+/// How long sent data may remain unacknowledged before the connection is closed. A new leader is
+/// elected within two seconds, so there is no point in waiting much longer.
 const GONE_AFTER: Duration = Duration::from_secs(3);
 
-/// Has a connection end when the other machine does not acknowledge what is sent.
+/// Configures the socket to close when the remote host stops acknowledging packets.
 pub(super) fn end_when_silent(stream: &Stream) {
     let socket = SockRef::from(stream.socket());
     let probes = TcpKeepalive::new().with_time(PROBED_AFTER).with_interval(PROBED_AFTER);
-    // A system that can't do it has time-outs of its own.
+    // Ignore errors. If these options are unsupported, the system's default TCP timeouts apply.
     let _ = socket.set_tcp_keepalive(&probes);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(GONE_AFTER));
@@ -40,11 +43,12 @@ pub(super) fn end_when_silent(stream: &Stream) {
     let _ = GONE_AFTER;
 }
 
-/// What dialling has shown of a store. Shared by all connections to it.
+/// Tracks how quickly a store accepts connections. Shared by all connections to the store.
 #[derive(Debug)]
 pub(super) struct Silence {
     prompt: Duration,
-    /// How long one waits now; `None` while somebody has waited in vain, and the dialling goes on.
+    /// How long a caller waits for a connection. `None` while a slow attempt continues in the
+    /// background.
     patience: Mutex<Option<Duration>>,
 }
 
@@ -60,13 +64,15 @@ impl Silence {
     }
 
     fn patience(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.patience.lock().expect("no code under this lock panics")
+        self.patience.lock().expect("liveness mutex poisoned")
     }
 
-    /// A connection, if `dialled` has one soon; it is given up `within` that time.
+    /// Awaits `connecting` for up to the current wait limit. A slower attempt continues in the
+    /// background for up to `connect_timeout`.
     ///
     /// # Errors
-    /// Nobody answers, or somebody refuses.
+    /// Returns `TimedOut` if the wait limit expires or an earlier attempt is still pending.
+    /// Otherwise returns the attempt's own error.
     pub(super) async fn dial<T: Send + 'static>(
         self: Arc<Self>,
         within: Duration,
@@ -88,7 +94,8 @@ impl Silence {
         Err(late())
     }
 
-    /// A dialling that `began` then is over. A store that is far away stays so.
+    /// Updates the wait limit after a connection attempt. A success sets it to twice the time
+    /// taken, to allow for distant stores.
     fn learn(&self, is_there: bool, began: Instant) {
         let patience = if is_there { began.elapsed() * 2 } else { Duration::ZERO };
         *self.patience() = Some(patience.max(self.prompt));
@@ -108,7 +115,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(600);
 
-    /// Lets the dialling end that goes on by itself.
+    /// Waits for the background connection attempt to finish.
     async fn until_over(silence: &Silence) {
         while silence.patience().is_none() {
             tokio::task::yield_now().await;
@@ -138,12 +145,12 @@ mod tests {
         assert_eq!(first.unwrap_err().kind(), io::ErrorKind::TimedOut);
         for _ in 0..100 {
             let other = silence.clone().dial(LONG, ready(Ok(()))).await;
-            assert_eq!(other.unwrap_err().kind(), io::ErrorKind::TimedOut, "it was dialled");
+            assert_eq!(other.unwrap_err().kind(), io::ErrorKind::TimedOut, "must fail fast while an attempt is pending");
         }
 
         answer.send(()).unwrap();
         until_over(&silence).await;
-        assert!(silence.clone().dial(LONG, ready(Ok(()))).await.is_ok(), "the store is back");
+        assert!(silence.clone().dial(LONG, ready(Ok(()))).await.is_ok(), "must connect once the store has recovered");
     }
 
     #[tokio::test]

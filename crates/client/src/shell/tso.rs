@@ -1,11 +1,12 @@
-//! Timestamps: many callers, one request.
+//! Batched timestamp requests to the TSO.
 //!
-//! One task owns the stream to the scheduler. Whoever asks while a request is under way is part of the next one, so a
-//! thousand callers cost the scheduler one request for each round trip. Each gets a timestamp of its own: the answer
-//! names the last of the batch, and the batch lies directly below it.
+//! One task owns the stream to the scheduler. Callers that arrive while a request is in flight are
+//! batched into the next request, so even a thousand callers cost one request per round trip. The
+//! response contains the highest timestamp of a contiguous batch, and each caller gets a distinct
+//! timestamp from that batch.
 //!
-//! Invariant: a caller's timestamp was drawn after the caller had asked. That is why a request never serves callers
-//! that came after it was sent.
+//! Invariant: a caller's timestamp is allocated after the caller requested it. A request therefore
+//! never serves callers that arrived after it was sent.
 
 use std::sync::{Arc, OnceLock};
 
@@ -23,7 +24,7 @@ use crate::{Error, Result};
 
 type Waiter = oneshot::Sender<Result<TimeStamp>>;
 
-/// Where to get timestamps. The task starts with the first caller and ends with the last owner.
+/// The TSO client. Its background task starts on first use and stops when the client is dropped.
 #[derive(Debug)]
 pub(super) struct TimestampOracle {
     scheduler: Arc<Scheduler>,
@@ -35,7 +36,7 @@ impl TimestampOracle {
         TimestampOracle { scheduler, waiters: OnceLock::new() }
     }
 
-    /// A timestamp of one's own.
+    /// Fetches a unique timestamp.
     pub(super) async fn get(&self) -> Result<TimeStamp> {
         let waiters = self.waiters.get_or_init(|| {
             let (waiters, queue) = mpsc::channel(limits::CLIENT_TIMESTAMPS_WAITING_MAX);
@@ -44,7 +45,7 @@ impl TimestampOracle {
         });
         let gone = || Error::Scheduler {
             code: types::Code::SchedulerUnreachable,
-            message: "the runtime that fetched timestamps has stopped".to_owned(),
+            message: "the TSO client task has stopped".to_owned(),
         };
         let (waiter, answer) = oneshot::channel();
         waiters.send(waiter).await.map_err(|_| gone())?;
@@ -52,14 +53,14 @@ impl TimestampOracle {
     }
 }
 
-/// A stream to one member, and the sending half of it.
+/// An open TSO stream to one scheduler member.
 struct Stream {
     address: Arc<str>,
     requests: mpsc::Sender<pdpb::TsoRequest>,
     answers: Streaming<pdpb::TsoResponse>,
 }
 
-/// Serves callers in batches until nobody is left.
+/// Serves waiting callers in batches until the client is dropped.
 async fn serve(scheduler: Arc<Scheduler>, mut queue: mpsc::Receiver<Waiter>) {
     let mut stream = None;
     let mut waiters = Vec::new();
@@ -68,7 +69,7 @@ async fn serve(scheduler: Arc<Scheduler>, mut queue: mpsc::Receiver<Waiter>) {
             Ok(last) => {
                 let first = last.0 + 1 - waiters.len() as u64;
                 for (waiter, timestamp) in waiters.drain(..).zip(first..) {
-                    // A caller that has given up leaves a timestamp unused.
+                    // If the caller is no longer waiting, its timestamp goes unused.
                     let _ = waiter.send(Ok(TimeStamp(timestamp)));
                 }
             }
@@ -81,7 +82,8 @@ async fn serve(scheduler: Arc<Scheduler>, mut queue: mpsc::Receiver<Waiter>) {
     }
 }
 
-/// Draws `count` timestamps and returns the last: over the open stream, else over a new one to whoever answers.
+/// Fetches `count` timestamps and returns the highest. Uses the open stream if possible, and
+/// otherwise opens one to any member that responds.
 async fn draw(
     scheduler: &Scheduler,
     stream: &mut Option<Stream>,
@@ -96,7 +98,8 @@ async fn draw(
                 return Ok(last);
             }
             Ok(Err(Refused::Final(error))) => search.rejected(address, error)?,
-            // It may have broken long ago, while nobody needed it; that is no reason to fail.
+            // The stream may have broken while it was idle, so reconnect without counting this as a
+            // failure.
             Ok(Err(Refused::Elsewhere(_))) => {}
             Err(_) => search.fell_silent(address, patience),
         }
@@ -122,11 +125,11 @@ async fn draw(
     }
 }
 
-/// Why a member gave no timestamps.
+/// A failed TSO request to one member.
 enum Refused {
-    /// Another member may do better.
+    /// The member is unavailable, so the request should be retried on another one.
     Elsewhere(String),
-    /// None would.
+    /// The request was rejected or the response was invalid.
     Final(Error),
 }
 
@@ -147,7 +150,7 @@ impl From<Error> for Refused {
 
 async fn open(scheduler: &Scheduler, address: &str) -> Result<Stream, Refused> {
     let channel = scheduler.channel(address)?;
-    // One request is under way at a time.
+    // At most one request is in flight at a time.
     let (requests, outgoing) = mpsc::channel(1);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let answers = PdClient::new(channel).tso(outgoing).await?.into_inner();
@@ -162,7 +165,7 @@ async fn exchange(
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     let request =
         pdpb::TsoRequest { header: scheduler.header(), count, ..pdpb::TsoRequest::default() };
-    let ended = || Refused::Elsewhere("the stream ended".to_owned());
+    let ended = || Refused::Elsewhere("the TSO stream was closed".to_owned());
     stream.requests.send(request).await.map_err(|_| ended())?;
     let answer = stream.answers.message().await?.ok_or_else(ended)?;
     scheduler::check(answer.header.as_ref())?;
@@ -174,22 +177,22 @@ async fn exchange(
     })
 }
 
-/// The last timestamp of an answer to a request for `count`.
+/// Validates the response to a request for `count` timestamps, and returns the highest timestamp.
 fn last_of(answer: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp, String> {
-    let timestamp = answer.timestamp.ok_or("no timestamp")?;
+    let timestamp = answer.timestamp.ok_or("missing timestamp")?;
     if answer.count != count {
-        return Err(format!("{} timestamps instead of {count}", answer.count));
+        return Err(format!("got {} timestamps, expected {count}", answer.count));
     }
     let (physical, logical) = (timestamp.physical, timestamp.logical);
     let (Ok(physical), Ok(logical)) = (u64::try_from(physical), u64::try_from(logical)) else {
-        return Err(format!("timestamp {physical}.{logical}"));
+        return Err(format!("negative timestamp {physical}.{logical}"));
     };
-    // The whole batch lies in one millisecond.
+    // All timestamps in a batch must have the same physical part.
     if logical >= types::timestamp::LOGICAL_END
         || physical >> 46 != 0
         || logical + 1 < u64::from(count)
     {
-        return Err(format!("timestamp {physical}.{logical} as the last of {count}"));
+        return Err(format!("timestamp {physical}.{logical} is not a valid end for a batch of {count}"));
     }
     Ok(TimeStamp::compose(physical, logical))
 }

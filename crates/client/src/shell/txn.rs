@@ -1,4 +1,4 @@
-//! Transactions as functions.
+//! The transactional API.
 
 use std::{
     sync::{Arc, Mutex},
@@ -18,13 +18,16 @@ use crate::{
     },
 };
 
-/// Transactions of a cluster. Cheap to clone.
+/// A client for running transactions. Clones are cheap.
 ///
-/// A transaction sees the cluster as of the moment at which it began, and commits all it wrote or nothing. An
-/// *optimistic* one hears at its commit whether somebody else was first ([`Error::WriteConflict`]); a *pessimistic* one
-/// locks what it writes, or reads for update, and waits for others. After an error of kind
-/// [`Kind::Conflict`](crate::error::Kind::Conflict) the same in a new transaction may succeed. After
-/// [`Error::Undetermined`] the commit may have happened; after every other error it has not.
+/// Transactions are atomic and use snapshot isolation: they read the data as of their start
+/// timestamp. An *optimistic* transaction detects conflicts when it commits
+/// ([`Error::WriteConflict`]). A *pessimistic* transaction locks each key that it writes or reads
+/// for update, and waits for other transactions' locks.
+///
+/// After an error of kind [`Kind::Conflict`](crate::error::Kind::Conflict), retrying in a new
+/// transaction may succeed. After [`Error::Undetermined`] the transaction may have committed. After
+/// any other error it has not.
 #[derive(Clone, Debug)]
 pub struct TxnClient {
     client: Client,
@@ -38,15 +41,16 @@ impl TxnClient {
         TxnClient { client, options, mode: CommitMode::default(), background: Arc::default() }
     }
 
-    /// The same with another limit of time for each operation. A commit may take twice as long: if it was given up, it
-    /// is found out what came of it.
+    /// Returns a client with the given timeout for each operation. A commit may take up to twice as
+    /// long, because after a timeout the client tries to determine the outcome.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> TxnClient {
         self.options.timeout = timeout;
         self
     }
 
-    /// The same with commits in not fewer phases than this.
+    /// Returns a client that attempts commits in `mode`. A commit may fall back to a mode with more
+    /// phases.
     #[must_use]
     pub fn with_commit_mode(mut self, mode: CommitMode) -> TxnClient {
         self.mode = mode;
@@ -56,7 +60,7 @@ impl TxnClient {
     /// Begins an optimistic transaction.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn begin(&self) -> Result<Transaction> {
         self.begin_with(Locking::Optimistic).await
     }
@@ -64,16 +68,17 @@ impl TxnClient {
     /// Begins a pessimistic transaction.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn begin_pessimistic(&self) -> Result<Transaction> {
         self.begin_with(Locking::Pessimistic).await
     }
 
-    /// Has the versions that a read at `at` needs stay for `ttl`, in the name of `service`, whose earlier wish this replaces.
-    /// False: they may be gone already.
+    /// Sets the service safe point of `service` to `at` for `ttl`, replacing any previous one. This
+    /// prevents GC from removing the versions that a read at `at` needs. Returns false if they may
+    /// have been removed already.
     ///
     /// # Errors
-    /// The scheduler is unreachable, or holds too many such wishes.
+    /// Returns an error if the scheduler is unreachable or has too many service safe points.
     pub async fn hold_versions(&self, service: &str, at: TimeStamp, ttl: Duration) -> Result<bool> {
         let scheduler = &self.client.inner.scheduler;
         let smallest = scheduler
@@ -85,18 +90,20 @@ impl TxnClient {
             })
             .await?
             .min_safe_point;
-        // Whoever moves the safe point looks at the wishes first, so that it is asked for after the wish was taken.
+        // GC checks the service safe points before it advances, so read the GC safe point only
+        // after registering ours.
         let safe_point = scheduler.get_gc_safe_point(pdpb::GetGcSafePointRequest::default());
         Ok(smallest <= at.0 && safe_point.await?.safe_point <= at.0)
     }
 
-    /// Tells the scheduler that the backup taken at `at` has completed. The scheduler exports the time of the last report
-    /// as the metric `tinykv_backup_last_success_timestamp_seconds`.
+    /// Tells the scheduler that the backup taken at `at` has completed. The scheduler exports the
+    /// time of the last report as the metric `tinykv_backup_last_success_timestamp_seconds`.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn report_backup(&self, at: TimeStamp) -> Result<()> {
-        // The scheduler reserves this service id. An older one takes it for a barrier, which expires in a second.
+        // The scheduler reserves this service id. An older scheduler treats it as an ordinary
+        // service safe point, which expires after one second.
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: None,
             service_id: Bytes::from_static(b"tinykv-last-backup"),
@@ -106,10 +113,11 @@ impl TxnClient {
         self.client.inner.scheduler.update_service_gc_safe_point(request).await.map(drop)
     }
 
-    /// Takes the wish of `service` back.
+    /// Removes the service safe point of `service`.
     ///
     /// # Errors
-    /// The scheduler is unreachable; the wish ends with its time.
+    /// Returns an error if the scheduler is unreachable. The service safe point then remains until
+    /// its TTL expires.
     pub async fn release_versions(&self, service: &str) -> Result<()> {
         let service_id = Bytes::copy_from_slice(service.as_bytes());
         let request = pdpb::UpdateServiceGcSafePointRequest { service_id, ..Default::default() };
@@ -122,22 +130,25 @@ impl TxnClient {
         Ok(Transaction { txns: self.clone(), core, heart_beat: None })
     }
 
-    /// What was committed at or before `version`, for reading. A version that garbage collection has passed may miss
-    /// things; one from the future ends asynchronous commits above it.
+    /// Returns a read-only snapshot of the data committed at or before `version`. Reads below the
+    /// GC safe point may miss data. Reading at a future version forces later async commits to use a
+    /// timestamp above it.
     pub fn snapshot(&self, version: TimeStamp) -> Snapshot {
         Snapshot { txns: self.clone(), version }
     }
 
-    /// A timestamp, to read as of now.
+    /// Fetches a timestamp from the TSO, for example to take a [`snapshot`](TxnClient::snapshot) of
+    /// the current data.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if the scheduler is unreachable.
     pub async fn timestamp(&self) -> Result<TimeStamp> {
         self.client.timestamp().await
     }
 
-    /// Waits until what commits and failures have left to be done is done: locks of committed transactions that
-    /// nobody waits for. A program that ends without it leaves them to whoever meets them.
+    /// Waits for background cleanup to finish, such as committing secondary keys or rolling back
+    /// failed transactions. If a program exits without calling this, the remaining locks are
+    /// resolved by the next client that encounters them.
     pub async fn idle(&self) {
         loop {
             let next = self.background().pop();
@@ -149,15 +160,15 @@ impl TxnClient {
     }
 
     fn background(&self) -> std::sync::MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.background.lock().expect("no code under this lock panics")
+        self.background.lock().expect("background task list mutex poisoned")
     }
 
-    /// Carries out in the background what nobody waits for.
+    /// Runs a cleanup command, if any, in a background task.
     fn leave(&self, then: Option<Command>) {
         let Some(command) = then else { return };
         let (client, options) = (self.client.clone(), self.options);
         let task = tokio::spawn(async move {
-            // If it fails, those who meet the locks do it.
+            // If the cleanup fails, other clients resolve the locks when they encounter them.
             let _ = client.run(Request::Txn(command), options).await;
         });
         let mut background = self.background();
@@ -174,7 +185,7 @@ impl TxnClient {
         self.drive(Read::new(command, self.options.timeout, seed)).await
     }
 
-    /// Drives a machine to its end.
+    /// Drives a state machine to completion.
     async fn drive<M: Machine>(&self, machine: M) -> M::Result {
         let mut machine = Insistent::new(machine, self.options.timeout, self.client.next_seed());
         let mut input = Input::Start;
@@ -196,7 +207,7 @@ impl TxnClient {
     }
 }
 
-/// A call whose result is not that of its request would be a bug of `raw::Merge`.
+/// Extracts the transactional response. Any other response type would be a bug in `raw::Merge`.
 fn answered(answer: Answer) -> Result<Answered> {
     match answer {
         Answer::Txn(answered) => Ok(*answered),
@@ -207,7 +218,7 @@ fn answered(answer: Answer) -> Result<Answered> {
     }
 }
 
-/// The cluster as of a moment.
+/// A read-only view of the data at one timestamp.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     txns: TxnClient,
@@ -215,24 +226,24 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The moment.
+    /// Returns the snapshot's timestamp.
     pub fn version(&self) -> TimeStamp {
         self.version
     }
 
-    /// The value of `key`; `None` if it did not exist.
+    /// Returns the value of `key`, or `None` if the key does not exist in the snapshot.
     ///
     /// # Errors
-    /// It could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         let command = Command::Get { key: key.into(), at: read::at(self.version) };
         Ok(self.txns.read(command).await?.pop().map(|pair| pair.value))
     }
 
-    /// The pairs of those `keys` that existed, in the order of `keys`.
+    /// Returns the pairs for those `keys` that exist in the snapshot, in the order of `keys`.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn batch_get<K: Into<Bytes>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -246,18 +257,19 @@ impl Snapshot {
         Ok(in_order(&keys, found))
     }
 
-    /// The first `limit` pairs of `range`, in order.
+    /// Returns the first `limit` pairs in `range`, in ascending key order.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn scan(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
         self.scan_with(range, limit, Direction::Forward, false).await
     }
 
-    /// As [`Snapshot::scan`], from either end of the range, and without the values if `keys_only`.
+    /// Scans like [`Snapshot::scan`], but in the given `direction`. Omits the values if `keys_only`
+    /// is set.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn scan_with(
         &self,
         range: KeyRange,
@@ -270,7 +282,7 @@ impl Snapshot {
     }
 }
 
-/// The pairs of `keys` in their order.
+/// Arranges the `found` pairs in the order of `keys`.
 fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
     found.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     let pair = |key: &Bytes| {
@@ -280,13 +292,16 @@ fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
     keys.iter().filter_map(pair).collect()
 }
 
-/// A transaction under way. Dropped without [`Transaction::commit`] or [`Transaction::rollback`] it is not committed;
-/// pessimistic locks of it then stay until their time is over, or somebody who met them has seen that it is.
+/// An active transaction.
+///
+/// Dropping it without calling [`Transaction::commit`] or [`Transaction::rollback`] discards its
+/// writes. Its pessimistic locks then remain until their TTL expires and another client resolves
+/// them.
 #[derive(Debug)]
 pub struct Transaction {
     txns: TxnClient,
     core: Core,
-    /// Prolongs its locks.
+    /// The task that extends the TTL of the transaction's pessimistic locks.
     heart_beat: Option<JoinHandle<()>>,
 }
 
@@ -297,15 +312,16 @@ impl Drop for Transaction {
 }
 
 impl Transaction {
-    /// What it sees was committed at or before this; it is its name as well.
+    /// Returns the start timestamp, which identifies the transaction. Reads see the data committed
+    /// at or before it.
     pub fn start_ts(&self) -> TimeStamp {
         self.core.start_ts()
     }
 
-    /// The value of `key` as it was at the start, or as this transaction wrote it.
+    /// Returns the value of `key` at the start timestamp, or this transaction's own write to it.
     ///
     /// # Errors
-    /// It could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         match self.core.get(&key.into()) {
             Lookup::Known(value) => Ok(value),
@@ -313,10 +329,10 @@ impl Transaction {
         }
     }
 
-    /// The pairs of those `keys` that exist, in the order of `keys`.
+    /// Returns the pairs for those `keys` that exist, in the order of `keys`.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn batch_get<K: Into<Bytes>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -329,26 +345,27 @@ impl Transaction {
         Ok(in_order(&keys, found))
     }
 
-    /// The first `limit` pairs of `range`, in order.
+    /// Returns the first `limit` pairs in `range`, in ascending key order.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn scan(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
         self.scan_with(range, limit, Direction::Forward, false).await
     }
 
-    /// The last `limit` pairs of `range`, the last one first.
+    /// Returns the last `limit` pairs in `range`, in descending key order.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn scan_reverse(&self, range: KeyRange, limit: usize) -> Result<Vec<Pair>> {
         self.scan_with(range, limit, Direction::Reverse, false).await
     }
 
-    /// As [`Transaction::scan`], from either end of the range, and without the values if `keys_only`.
+    /// Scans like [`Transaction::scan`], but in the given `direction`. Omits the values if
+    /// `keys_only` is set.
     ///
     /// # Errors
-    /// They could not be read in time.
+    /// Returns an error if the read fails or times out.
     pub async fn scan_with(
         &self,
         range: KeyRange,
@@ -360,10 +377,10 @@ impl Transaction {
         Ok(self.core.lay_over(found, &range, limit, direction, keys_only))
     }
 
-    /// Sets `key` to `value`. A pessimistic transaction locks it first.
+    /// Sets `key` to `value`. A pessimistic transaction locks the key first.
     ///
     /// # Errors
-    /// It could not be locked; the transaction is as it was before.
+    /// Returns an error if the key cannot be locked. The transaction is then unchanged.
     pub async fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
         self.lock([key.clone()], Wish::Nothing).await?;
@@ -371,11 +388,12 @@ impl Transaction {
         Ok(())
     }
 
-    /// Sets `key` to `value`; it must not exist. A pessimistic transaction hears here if it does, an optimistic one at
-    /// its commit.
+    /// Inserts `key`, which must not exist yet. A pessimistic transaction checks this immediately,
+    /// and an optimistic one at commit.
     ///
     /// # Errors
-    /// [`Error::KeyExists`], or it could not be locked; the transaction is as it was before.
+    /// Returns [`Error::KeyExists`] if the key exists, or another error if it cannot be locked. The
+    /// transaction is then unchanged.
     pub async fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
         if self.core.locking() == Locking::Pessimistic {
@@ -388,10 +406,10 @@ impl Transaction {
         self.core.insert(key, value.into())
     }
 
-    /// Removes `key`, if it exists. A pessimistic transaction locks it first.
+    /// Deletes `key` if it exists. A pessimistic transaction locks the key first.
     ///
     /// # Errors
-    /// It could not be locked; the transaction is as it was before.
+    /// Returns an error if the key cannot be locked. The transaction is then unchanged.
     pub async fn delete(&mut self, key: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
         self.lock([key.clone()], Wish::Nothing).await?;
@@ -399,11 +417,12 @@ impl Transaction {
         Ok(())
     }
 
-    /// Lets nobody else change `keys` until the commit: a pessimistic transaction locks them now, an optimistic one
-    /// hears at its commit if somebody did.
+    /// Protects `keys` against concurrent writes until the commit. A pessimistic transaction locks
+    /// them immediately. An optimistic transaction fails at commit if another transaction has
+    /// written them.
     ///
     /// # Errors
-    /// They could not be locked; the transaction is as it was before.
+    /// Returns an error if the keys cannot be locked. The transaction is then unchanged.
     pub async fn lock_keys<K: Into<Bytes>>(
         &mut self,
         keys: impl IntoIterator<Item = K>,
@@ -416,11 +435,12 @@ impl Transaction {
         Ok(())
     }
 
-    /// The value of `key`, which nobody else changes until the commit. In a pessimistic transaction it is the newest
-    /// one, in an optimistic one that of the start.
+    /// Reads `key` and protects it against concurrent writes until the commit. A pessimistic
+    /// transaction reads the latest value, and an optimistic one reads the value at its start
+    /// timestamp.
     ///
     /// # Errors
-    /// It could not be locked or read; the transaction is as it was before.
+    /// Returns an error if the key cannot be locked or read. The transaction is then unchanged.
     pub async fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         let key = key.into();
         if self.core.locking() == Locking::Optimistic {
@@ -434,11 +454,11 @@ impl Transaction {
         Ok(self.core.locked_value(&key).flatten())
     }
 
-    /// The pairs of those `keys` that exist, in their order, as [`Transaction::get_for_update`] has each: a pessimistic
-    /// transaction locks all with one request.
+    /// Reads and protects `keys` like [`Transaction::get_for_update`]. Returns the pairs that
+    /// exist, in the order of `keys`. A pessimistic transaction locks all keys in one batch.
     ///
     /// # Errors
-    /// They could not be locked or read; the transaction is as it was before.
+    /// Returns an error if the keys cannot be locked or read. The transaction is then unchanged.
     pub async fn batch_get_for_update<K: Into<Bytes>>(
         &mut self,
         keys: impl IntoIterator<Item = K>,
@@ -479,10 +499,12 @@ impl Transaction {
         }
     }
 
-    /// Commits: all that was written is visible from the returned timestamp on. `None`: nothing was written or locked.
+    /// Commits the transaction and returns the commit timestamp, from which its writes are visible.
+    /// Returns `None` if nothing was written or locked.
     ///
     /// # Errors
-    /// [`Error::Undetermined`]: it may be committed. Every other: it is not, and never will be.
+    /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other error
+    /// it has not committed and never will.
     pub async fn commit(mut self) -> Result<Option<TimeStamp>> {
         let (timeout, seed) = (self.txns.options.timeout, self.txns.client.next_seed());
         let finished = self.txns.drive(Commit::new(self.core.commit_plan(), timeout, seed)).await;
@@ -491,7 +513,7 @@ impl Transaction {
         finished.result
     }
 
-    /// Gives it up. Locks are taken back in the background.
+    /// Rolls back the transaction. Its locks are released in the background.
     pub fn rollback(mut self) {
         self.stop_heart_beat();
         self.txns.leave(self.core.rollback());

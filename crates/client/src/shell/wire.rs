@@ -1,7 +1,8 @@
-//! Protobuf to the inside's types and back: the one place for what clients and servers both need, and for the errors
-//! that travel.
+//! Conversions between protobuf messages and internal types, including errors. Both clients and
+//! servers use them.
 //!
-//! Nothing here loses what the other side has to know. A number from the future becomes what does least harm.
+//! The conversions preserve every field that the receiver needs. Unknown enum values from newer
+//! versions map to the safest available value.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use types::{
 pub(super) use crate::error::coded;
 use crate::{KeyLayout, Pair, request::StoreError};
 
-/// The context of a request to a store.
+/// Builds the protobuf context for a store request.
 pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context {
     kvrpcpb::Context {
         cluster_id: context.cluster_id.0,
@@ -36,7 +37,7 @@ pub fn context(context: &RequestContext, layout: KeyLayout) -> kvrpcpb::Context 
     }
 }
 
-/// A region from the wire.
+/// Converts a region from protobuf.
 pub fn region(region: metapb::Region) -> Region {
     Region {
         id: RegionId(region.id),
@@ -46,7 +47,7 @@ pub fn region(region: metapb::Region) -> Region {
     }
 }
 
-/// A region for the wire.
+/// Converts a region to protobuf.
 pub fn region_to_proto(region: &Region) -> metapb::Region {
     metapb::Region {
         id: region.id.0,
@@ -58,17 +59,18 @@ pub fn region_to_proto(region: &Region) -> metapb::Region {
     }
 }
 
-/// An epoch from the wire.
+/// Converts a region epoch from protobuf.
 pub fn epoch(epoch: &metapb::RegionEpoch) -> RegionEpoch {
     RegionEpoch { conf_ver: epoch.conf_ver, version: epoch.version }
 }
 
-/// An epoch for the wire.
+/// Converts a region epoch to protobuf.
 pub fn epoch_to_proto(epoch: RegionEpoch) -> metapb::RegionEpoch {
     metapb::RegionEpoch { conf_ver: epoch.conf_ver, version: epoch.version }
 }
 
-/// A peer from the wire. An unknown role is a learner: it counts for nothing, and nobody sends requests there.
+/// Converts a peer from protobuf. An unknown role is treated as a learner, which does not count
+/// towards a quorum or receive requests.
 pub fn peer(peer: &metapb::Peer) -> Peer {
     Peer {
         id: PeerId(peer.id),
@@ -80,7 +82,7 @@ pub fn peer(peer: &metapb::Peer) -> Peer {
     }
 }
 
-/// A peer for the wire.
+/// Converts a peer to protobuf.
 pub fn peer_to_proto(peer: &Peer) -> metapb::Peer {
     metapb::Peer {
         id: peer.id.0,
@@ -90,17 +92,18 @@ pub fn peer_to_proto(peer: &Peer) -> metapb::Peer {
     }
 }
 
-/// The store of a leader; the wire's empty peer is none.
+/// Returns the leader's store id, or `None` if the peer is missing or empty.
 pub fn leader(leader: Option<&metapb::Peer>) -> Option<StoreId> {
     leader.filter(|peer| peer.store_id != 0).map(|peer| StoreId(peer.store_id))
 }
 
-/// A pair for the wire.
+/// Converts a key-value pair to protobuf.
 pub(super) fn pair_to_proto(pair: Pair) -> kvrpcpb::KvPair {
     kvrpcpb::KvPair { key: pair.key, value: pair.value, ..kvrpcpb::KvPair::default() }
 }
 
-/// Pairs from the wire. A failure of the whole request travels as a pair that is an error.
+/// Converts key-value pairs from protobuf. Stores report a request-level failure as a pair that
+/// contains an error.
 pub(super) fn pairs(pairs: Vec<kvrpcpb::KvPair>) -> Result<Vec<Pair>, StoreError> {
     pairs
         .into_iter()
@@ -113,14 +116,16 @@ pub(super) fn pairs(pairs: Vec<kvrpcpb::KvPair>) -> Result<Vec<Pair>, StoreError
         .collect()
 }
 
-/// A refusal in words. Our own servers write `message [CODE]; try: remedy`; of others the text is all there is.
+/// Converts a store's error string into a rejection. tinykv servers use the format
+/// `message [CODE]; try: remedy`. Strings without a code become `InvalidRequest`.
 pub(super) fn refused(text: &str) -> StoreError {
     let (code, message) = coded(text);
     StoreError::Refused { code: code.unwrap_or(Code::InvalidRequest), message }
 }
 
-/// Why a region refused a request. At most one reason is set; what is not known here is taken for "not now", because
-/// all region errors but two mean that nothing was executed.
+/// Converts a region error from protobuf. At most one error field is set. Unrecognised errors are
+/// treated as transient, because all region errors except `undetermined_result` and `stale_command`
+/// mean that the request was not executed.
 pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> StoreError {
     let region = context.region_id;
     StoreError::Region(if let Some(not_leader) = error.not_leader {
@@ -155,22 +160,22 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
     } else if let Some(undetermined) = error.undetermined_result {
         RegionError::Undetermined { reason: coded(&undetermined.message).1 }
     } else if error.stale_command.is_some() {
-        // The leader has changed under it.
+        // The leader changed while the command was in flight, so it may still have been committed.
         RegionError::Undetermined { reason: coded(&error.message).1 }
     } else if let Some(full) = error.disk_full {
         return StoreError::Refused {
             code: Code::DiskFull,
-            message: format!("the disk is full: {}", full.reason),
+            message: format!("disk full: {}", full.reason),
         };
     } else {
         return StoreError::NotNow(match error.message.is_empty() {
-            true => "the region cannot serve it at the moment".to_owned(),
+            true => "region is temporarily unavailable".to_owned(),
             false => error.message,
         });
     })
 }
 
-/// The API mode from our own wire; `None` is one from the future.
+/// Converts an API mode from tinykv's internal protobuf. Returns `None` for an unknown value.
 pub fn api_mode(mode: i32) -> Option<ApiMode> {
     Some(match internal::ApiMode::try_from(mode).ok()? {
         internal::ApiMode::V1 => ApiMode::V1,
@@ -179,7 +184,7 @@ pub fn api_mode(mode: i32) -> Option<ApiMode> {
     })
 }
 
-/// The API mode for our own wire.
+/// Converts an API mode to tinykv's internal protobuf.
 pub fn api_mode_to_proto(mode: ApiMode) -> internal::ApiMode {
     match mode {
         ApiMode::V1 => internal::ApiMode::V1,
@@ -188,7 +193,8 @@ pub fn api_mode_to_proto(mode: ApiMode) -> internal::ApiMode {
     }
 }
 
-/// The key mode from our own wire; `None` is undecided.
+/// Converts a key mode from tinykv's internal protobuf. Returns `None` if the mode is undecided or
+/// unknown.
 pub fn key_mode(mode: i32) -> Option<KeyMode> {
     match internal::KeyMode::try_from(mode).ok()? {
         internal::KeyMode::Undecided => None,
@@ -197,7 +203,7 @@ pub fn key_mode(mode: i32) -> Option<KeyMode> {
     }
 }
 
-/// The key mode for our own wire.
+/// Converts a key mode to tinykv's internal protobuf.
 pub fn key_mode_to_proto(mode: Option<KeyMode>) -> internal::KeyMode {
     match mode {
         None => internal::KeyMode::Undecided,
@@ -245,7 +251,7 @@ mod tests {
         };
         assert_eq!(leader_of(Some(peer)), Some(12));
         assert_eq!(leader_of(None), None);
-        assert_eq!(leader_of(Some(metapb::Peer::default())), None, "an empty peer is no leader");
+        assert_eq!(leader_of(Some(metapb::Peer::default())), None, "an empty peer must not count as a leader");
 
         let busy =
             errorpb::ServerIsBusy { reason: "full".into(), backoff_ms: 20, ..Default::default() };

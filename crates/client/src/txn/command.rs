@@ -1,235 +1,252 @@
-//! What transactions ask of stores, and what stores answer, without protobuf.
+//! Transactional commands and their responses, independent of protobuf.
 //!
-//! A [`Command`] is one operation of the protocol over any number of keys. As raw requests do, it travels twice: with
-//! user keys from a machine of this module, and, cut into what single regions hold, with request keys to the stores.
-//! [`Answered`] travels the same way back. Whatever was refused because of the state of a key comes back as a command
-//! of its own (`left`), so that whoever has removed the obstacle sends just that.
+//! A [`Command`] is one protocol operation on any number of keys. Like a raw request, it is used at
+//! two levels. A state machine issues it with user keys, and a call splits it by region and sends
+//! it to the stores with request keys. [`TxnResponse`] is used at both levels too. The part of a
+//! command that failed with key errors is returned as a new command (`left`), so that the caller
+//! can resolve the errors and retry only that part.
 
 use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::request::{Direction, Effect, Pair};
 
-/// As of when a read is, and what is known about locks that it may meet.
+/// The timestamp of a read, and the locks that it may ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadAt {
-    /// Commits up to and including this one are seen.
+    /// The read sees commits at or before this timestamp.
     pub version: TimeStamp,
-    /// Transactions that will not commit at or below `version`: their locks are none.
+    /// The start timestamps of transactions that cannot commit at or before `version`. The read
+    /// ignores their locks.
     pub resolved: Vec<TimeStamp>,
 }
 
-/// What a transaction does to a key.
+/// The type of a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Sets a value.
+    /// Writes a value.
     Put,
-    /// Removes the key.
+    /// Deletes the key.
     Delete,
-    /// Sets the value of a key that must not exist.
+    /// Writes a value, and fails if the key exists.
     Insert,
-    /// Leaves it as it is, but nobody else may change it at the same time.
+    /// Locks the key against concurrent writes without changing it.
     Lock,
-    /// Nothing, but the key must not exist. Puts no lock on it.
+    /// Checks that the key does not exist, without writing or locking it.
     CheckNotExists,
 }
 
-/// One change of a transaction.
+/// A transaction's operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation {
-    /// What is done.
+    /// The mutation type.
     pub op: Op,
-    /// To which key.
+    /// The key to mutate.
     pub key: Bytes,
-    /// The value of [`Op::Put`] and [`Op::Insert`].
+    /// The value, for [`Op::Put`] and [`Op::Insert`].
     pub value: Bytes,
-    /// The transaction has a pessimistic lock on it, which must still be there.
+    /// Whether the transaction holds a pessimistic lock on the key. If so, prewrite checks that the
+    /// lock still exists.
     pub is_locked: bool,
 }
 
-/// How few phases a transaction asks for. Each falls back to the one before it, where a store wants that.
+/// The commit protocol to attempt. A commit falls back to an earlier variant if a store requires
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CommitMode {
-    /// Prewrite all keys, take a timestamp, commit the primary.
+    /// Two-phase commit (2PC): prewrite all keys, fetch a commit timestamp, then commit the primary
+    /// key.
     TwoPhase,
-    /// Committed as soon as all keys are prewritten.
+    /// Async commit: the transaction is committed as soon as all keys are prewritten.
     Async,
-    /// Committed by the prewrite itself, if one region has all keys.
+    /// One-phase commit (1PC): the prewrite itself commits the transaction, if all keys are in one
+    /// region.
     #[default]
     OnePhase,
 }
 
-/// The first phase.
+/// A prewrite request, which is the first phase of a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prewrite {
-    /// The changes, sorted by key, each key once.
+    /// The mutations, sorted by key and without duplicate keys.
     pub mutations: Vec<Mutation>,
-    /// The key at which the transaction is decided.
+    /// The primary key, which records the transaction's status.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// As of when its keys were locked; zero: it is optimistic.
+    /// The timestamp at which the pessimistic locks were acquired, or zero for an optimistic
+    /// transaction.
     pub for_update_ts: TimeStamp,
-    /// Milliseconds after `start_ts` at which others may end it.
+    /// The lock TTL in milliseconds from `start_ts`. After it expires, other clients may resolve
+    /// the locks.
     pub ttl_ms: u64,
-    /// How many keys it has.
+    /// The number of keys in the whole transaction.
     pub size: u64,
-    /// It does not commit below this.
+    /// The lower bound for the commit timestamp.
     pub min_commit_ts: TimeStamp,
-    /// What it asks for.
+    /// The commit protocol to attempt.
     pub mode: CommitMode,
-    /// Unless it asks for two phases: all keys that get a lock, without the primary.
+    /// For async commit and 1PC, all locked keys except the primary.
     pub secondaries: Vec<Bytes>,
-    /// A store may have seen a part of it before.
+    /// Whether a store may have received part of this prewrite before.
     pub is_retry: bool,
 }
 
-/// Pessimistic locks.
+/// A request for pessimistic locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockKeys {
-    /// Which keys, sorted, each once.
+    /// The keys to lock, sorted and without duplicates.
     pub keys: Vec<Bytes>,
-    /// None of them may exist.
+    /// Whether to fail if any of the keys exists.
     pub must_not_exist: bool,
-    /// Answer their values.
+    /// Whether to return the keys' values.
     pub wants_values: bool,
-    /// The key at which the transaction will be decided.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// A newer version than this is a conflict.
+    /// The timestamp to lock at. A version committed after it is a write conflict.
     pub for_update_ts: TimeStamp,
-    /// Milliseconds after `start_ts` at which others may end it.
+    /// The lock TTL in milliseconds from `start_ts`. After it expires, other clients may resolve
+    /// the locks.
     pub ttl_ms: u64,
-    /// It has no other lock, and can't be part of a deadlock.
+    /// Whether the transaction holds no other lock, in which case it cannot be part of a deadlock.
     pub is_first: bool,
-    /// How long a store may let this wait for somebody else's lock.
+    /// How long the store may wait for another transaction's lock, in milliseconds.
     pub wait_ms: u64,
 }
 
-/// The question at a primary what became of its transaction.
+/// A request to check a transaction's status at its primary key (TiKV's `CheckTxnStatus`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckStatus {
-    /// The primary.
+    /// The primary key of the transaction to check.
     pub primary: Bytes,
-    /// The transaction in question.
+    /// The start timestamp of the transaction to check.
     pub lock_ts: TimeStamp,
-    /// The read that wants to be let past; zero: none.
+    /// The reader's timestamp, above which the store pushes the transaction's minimum commit
+    /// timestamp. Zero if the caller is not a reader.
     pub caller_ts: TimeStamp,
-    /// What time it is; the largest: the transaction's time is over in any case.
+    /// The current timestamp, used to check lock expiry. The maximum timestamp treats the lock as
+    /// expired regardless of its TTL.
     pub current_ts: TimeStamp,
-    /// Roll the transaction back if the primary does not know it.
+    /// Whether to roll the transaction back if the primary key has no record of it.
     pub rollback_if_unknown: bool,
-    /// Treat its lock as one of two phases: it has fallen back.
+    /// Whether to treat an async commit lock as a 2PC lock, because the transaction has fallen back
+    /// to 2PC.
     pub force_two_phases: bool,
-    /// The lock that was met is a pessimistic one.
+    /// Whether the lock that the caller encountered is a pessimistic lock.
     pub met_pessimistic: bool,
 }
 
-/// One operation of the protocol.
+/// An operation of the transaction protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The value of a key. Answer: [`Reply::Pairs`].
+    /// Reads one key. Returns [`Reply::Pairs`].
     Get {
-        /// Which.
+        /// The key to read.
         key: Bytes,
-        /// As of when.
+        /// The read timestamp and the locks to ignore.
         at: ReadAt,
     },
-    /// The values of several keys. Answer: [`Reply::Pairs`], those that exist, in the order of the keys.
+    /// Reads several keys. Returns [`Reply::Pairs`] with the keys that exist, in key order.
     BatchGet {
-        /// Which, sorted, each once.
+        /// The keys to read, sorted and without duplicates.
         keys: Vec<Bytes>,
-        /// As of when.
+        /// The read timestamp and the locks to ignore.
         at: ReadAt,
     },
-    /// The pairs of a range. Answer: [`Reply::Pairs`]. It ends before the first lock in its way.
+    /// Scans a range, stopping before the first blocking lock. Returns [`Reply::Pairs`].
     Scan {
-        /// Which.
+        /// The key range to scan.
         range: KeyRange,
-        /// At most so many.
+        /// The maximum number of pairs to return.
         limit: usize,
-        /// Leaves the values out.
+        /// Whether to omit the values.
         keys_only: bool,
-        /// From which end.
+        /// The scan direction.
         direction: Direction,
-        /// As of when.
+        /// The read timestamp and the locks to ignore.
         at: ReadAt,
     },
-    /// Locks keys and writes values. Answer: [`Reply::Prewritten`].
+    /// Locks keys and writes their values. Returns [`Reply::Prewritten`].
     Prewrite(Prewrite),
-    /// Turns locks into commits. Answer: [`Reply::Committed`].
+    /// Commits prewritten keys. Returns [`Reply::Committed`].
     Commit {
-        /// Which keys, sorted.
+        /// The keys to commit, sorted.
         keys: Vec<Bytes>,
-        /// Whether the transaction is decided by it: the primary is among the keys, and it is not committed yet.
+        /// Whether this command is the commit point, meaning that it includes the primary key of a
+        /// transaction that is not committed yet.
         decides: bool,
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// From when on its writes are seen.
+        /// The commit timestamp, from which the writes are visible.
         commit_ts: TimeStamp,
     },
-    /// Takes locks back and forbids late prewrites. Answer: [`Reply::Done`].
+    /// Removes the transaction's locks and prevents delayed prewrites from succeeding. Returns
+    /// [`Reply::Done`].
     Rollback {
-        /// Which keys, sorted.
+        /// The keys to roll back, sorted.
         keys: Vec<Bytes>,
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
     },
-    /// Locks keys before it is known what is written. Answer: [`Reply::Pairs`]: those that exist, if
-    /// values were asked for.
+    /// Acquires pessimistic locks. Returns [`Reply::Pairs`], which contains the existing keys if
+    /// values were requested.
     Lock(LockKeys),
-    /// Takes pessimistic locks back. Answer: [`Reply::Done`].
+    /// Releases pessimistic locks (TiKV's `PessimisticRollback`). Returns [`Reply::Done`].
     Unlock {
-        /// Which keys, sorted.
+        /// The keys to unlock, sorted.
         keys: Vec<Bytes>,
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// Not those that were taken later than this.
+        /// Only locks acquired at or before this timestamp are released.
         for_update_ts: TimeStamp,
     },
-    /// What became of a transaction. Answer: [`Reply::Status`].
+    /// Checks the status of a transaction. Returns [`Reply::Status`].
     CheckStatus(CheckStatus),
-    /// Whether the keys of a transaction are all prewritten; those that are not never will be. Answer:
-    /// [`Reply::Secondaries`].
+    /// Checks whether the secondary keys of an async commit are prewritten. A key that is not
+    /// prewritten is rolled back, so that it never can be. Returns [`Reply::Secondaries`].
     CheckSecondaries {
-        /// Which keys, sorted.
+        /// The secondary keys to check, sorted.
         keys: Vec<Bytes>,
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
     },
-    /// Ends another transaction on keys, as its primary decided. Answer: [`Reply::Done`].
+    /// Commits or rolls back another transaction's locks, according to its status. Returns
+    /// [`Reply::Done`].
     Resolve {
-        /// Which keys, sorted.
+        /// The keys whose locks to resolve, sorted.
         keys: Vec<Bytes>,
-        /// The transaction.
+        /// The start timestamp of the transaction that holds the locks.
         start_ts: TimeStamp,
-        /// When it committed; zero: it is rolled back.
+        /// The commit timestamp, or zero to roll back.
         commit_ts: TimeStamp,
     },
-    /// Prolongs a transaction. Answer: [`Reply::Done`].
+    /// Extends the TTL of a transaction's primary lock. Returns [`Reply::Done`].
     HeartBeat {
-        /// Its primary.
+        /// The transaction's primary key.
         primary: Bytes,
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// Milliseconds after `start_ts` that it should live at least.
+        /// The new minimum lock TTL, in milliseconds from `start_ts`.
         ttl_ms: u64,
     },
 }
 
 impl Command {
-    /// What happens when it is executed twice, or nobody knows whether it was.
+    /// Returns the effect of executing this command twice, or of not knowing whether it was
+    /// executed.
     pub fn effect(&self) -> Effect {
         match self {
             Command::Prewrite(prewrite) if prewrite.mode != CommitMode::TwoPhase => Effect::Decides,
             Command::Commit { decides: true, .. } => Effect::Decides,
-            // Whether the rest has happened does not change what a transaction comes to.
+            // The other commands do not affect the transaction's outcome, whether or not they were
+            // executed.
             _ => Effect::Read,
         }
     }
 
-    /// Whether a transaction leaves it behind when it is over: nobody waits for it, and if it is lost, those who meet the
-    /// locks do the same.
+    /// Returns whether this is a cleanup command that runs after the transaction has ended. No
+    /// caller waits for it. If it is lost, other clients resolve the locks instead.
     pub fn is_left_behind(&self) -> bool {
         match self {
             Command::Commit { decides, .. } => !decides,
@@ -238,7 +255,7 @@ impl Command {
         }
     }
 
-    /// The word for it in errors.
+    /// Returns the command name used in error messages.
     pub fn name(&self) -> &'static str {
         match self {
             Command::Get { .. } => "get",
@@ -249,147 +266,155 @@ impl Command {
             Command::Rollback { .. } => "rollback",
             Command::Lock(_) => "lock",
             Command::Unlock { .. } => "unlock",
-            Command::CheckStatus(_) => "check of a transaction",
-            Command::CheckSecondaries { .. } => "check of secondary locks",
-            Command::Resolve { .. } => "resolution of locks",
-            Command::HeartBeat { .. } => "heart beat",
+            Command::CheckStatus(_) => "check txn status",
+            Command::CheckSecondaries { .. } => "check secondary locks",
+            Command::Resolve { .. } => "resolve locks",
+            Command::HeartBeat { .. } => "txn heartbeat",
         }
     }
 }
 
-/// A lock that somebody has.
+/// A transaction's lock on a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock {
-    /// The key.
+    /// The locked key.
     pub key: Bytes,
-    /// The key where its transaction is decided.
+    /// The transaction's primary key, which records its status.
     pub primary: Bytes,
-    /// The transaction.
+    /// The start timestamp of the transaction that holds the lock.
     pub start_ts: TimeStamp,
-    /// Milliseconds after `start_ts` at which it may be ended; zero asks to end it at once.
+    /// The lock TTL in milliseconds from `start_ts`. Zero means that the lock should be resolved
+    /// immediately.
     pub ttl_ms: u64,
-    /// It was taken before its transaction knew what to write.
+    /// Whether this is a pessimistic lock that has not been prewritten yet.
     pub is_pessimistic: bool,
-    /// As of when it was taken, in a pessimistic transaction.
+    /// The timestamp at which a pessimistic transaction acquired the lock.
     pub for_update_ts: TimeStamp,
-    /// The transaction does not commit below this.
+    /// The lower bound for the transaction's commit timestamp.
     pub min_commit_ts: TimeStamp,
-    /// The transaction is committed as soon as all keys are prewritten.
+    /// Whether the transaction uses async commit, so that it is committed once all keys are
+    /// prewritten.
     pub is_async: bool,
-    /// On the primary of such a transaction: all other keys.
+    /// The secondary keys. Set only on the primary lock of an async commit.
     pub secondaries: Vec<Bytes>,
 }
 
-/// Why the state of a key is against a command.
+/// An error caused by the transactional state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyError {
-    /// Another transaction has the key.
+    /// The key is locked by another transaction.
     Locked(Box<Lock>),
-    /// Another transaction committed the key.
+    /// A write conflict: another transaction committed a newer version of the key.
     Conflict {
-        /// Which key.
+        /// The conflicting key.
         key: Bytes,
-        /// When it committed; zero: the transaction itself was rolled back.
+        /// The commit timestamp of the conflicting write, or zero if this transaction was itself
+        /// rolled back.
         commit_ts: TimeStamp,
     },
-    /// A key that must not exist does.
+    /// A key that must not exist already exists.
     Exists {
-        /// Which key.
+        /// The existing key.
         key: Bytes,
     },
-    /// Transactions wait for each other.
+    /// Waiting for the lock would cause a deadlock.
     Deadlock {
-        /// The key that was wanted.
+        /// The key that could not be locked.
         key: Bytes,
-        /// Who has it.
+        /// The start timestamp of the transaction that holds the lock.
         lock_ts: TimeStamp,
     },
-    /// A reader was let past: the transaction has to commit later.
+    /// The commit timestamp is too low, because a reader pushed the minimum commit timestamp
+    /// (TiKV's `CommitTsExpired`).
     CommitTooEarly {
-        /// From when on it may.
+        /// The lowest commit timestamp that the store accepts.
         min_commit_ts: TimeStamp,
     },
-    /// The primary does not know the transaction.
+    /// The primary key has no record of the transaction (TiKV's `TxnNotFound`).
     Unknown,
-    /// There is no lock to commit.
+    /// The lock to commit does not exist (TiKV's `TxnLockNotFound`).
     LockNotFound {
-        /// Which key.
+        /// The key whose lock is missing.
         key: Bytes,
     },
-    /// The key that was asked is not the primary of the transaction.
+    /// The checked key is not the transaction's primary key (TiKV's `PrimaryMismatch`).
     NotPrimary,
-    /// The transaction is over.
+    /// The store aborted the transaction for the given reason.
     Aborted(String),
 }
 
-/// What was done about a transaction whose primary was asked.
+/// The action that a store took while checking a transaction's status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing, or it was rolled back.
+    /// The store took no action, or rolled the transaction back.
     #[default]
     None,
-    /// It commits later than the asking transaction reads.
+    /// The store pushed the transaction's minimum commit timestamp above the reader's timestamp.
     Pushed,
-    /// Only a pessimistic lock is gone, or was never there: nothing is decided about the transaction.
+    /// The primary's pessimistic lock was removed or did not exist. The transaction is neither
+    /// committed nor rolled back.
     Undecided,
 }
 
-/// What stores answered.
+/// The result data of a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Nothing but errors.
+    /// The command was rejected with key errors, and there is no result data.
     Refused,
-    /// Pairs.
+    /// The key-value pairs that were read.
     Pairs(Vec<Pair>),
-    /// All keys are prewritten.
+    /// The prewrite succeeded.
     Prewritten {
-        /// The transaction commits at or above this; zero: it falls back to two phases.
+        /// The minimum commit timestamp of an async commit, or zero if the transaction must use
+        /// 2PC.
         min_commit_ts: TimeStamp,
-        /// It is committed at this; zero: it is not.
+        /// The commit timestamp if 1PC committed the transaction, and zero otherwise.
         one_phase_ts: TimeStamp,
     },
-    /// Committed, at this.
+    /// The keys were committed at this timestamp.
     Committed(TimeStamp),
-    /// It is done.
+    /// The command succeeded and returns no data.
     Done,
-    /// With `ttl_ms` and `commit_ts` zero the transaction is rolled back (or see `action`).
+    /// The status of a transaction. If both `ttl_ms` and `commit_ts` are zero, the transaction is
+    /// rolled back, unless `action` is [`Action::Undecided`].
     Status {
-        /// Under way: milliseconds to live after its start.
+        /// If the transaction is in progress, its lock TTL in milliseconds from its start.
         ttl_ms: u64,
-        /// Committed: when.
+        /// If the transaction is committed, its commit timestamp.
         commit_ts: TimeStamp,
-        /// What was done.
+        /// The action that the store took.
         action: Action,
-        /// Under way: the primary's lock.
+        /// If the transaction is in progress, its primary lock.
         lock: Option<Box<Lock>>,
     },
-    /// What there is of the secondary keys.
+    /// The state of an async commit's secondary keys.
     Secondaries {
-        /// Their locks; fewer than there are keys: some were not prewritten, and never will be.
+        /// The locks that were found. If there are fewer locks than keys and `commit_ts` is zero,
+        /// some keys were not prewritten and never will be.
         locks: Vec<Lock>,
-        /// Committed: when.
+        /// If the transaction is committed, its commit timestamp.
         commit_ts: TimeStamp,
     },
 }
 
-/// What a command came to, at one store or over all of them.
+/// The response to a [`Command`], either from one store or merged across regions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answered {
-    /// What was done.
+    /// The result of the part that succeeded.
     pub reply: Reply,
-    /// Why something was not.
+    /// The key errors of the part that failed.
     pub errors: Vec<KeyError>,
-    /// What was not, to be sent again. Set by the client, not by stores.
+    /// The part of the command that failed and must be retried. Set by the client, not by stores.
     pub left: Option<Box<Command>>,
 }
 
 impl Answered {
-    /// All is done.
+    /// Creates a successful response.
     pub fn ok(reply: Reply) -> Answered {
         Answered { reply, errors: Vec::new(), left: None }
     }
 
-    /// Nothing is.
+    /// Creates a response for a command that was rejected with key errors.
     pub fn refused(errors: Vec<KeyError>) -> Answered {
         Answered { reply: Reply::Refused, errors, left: None }
     }

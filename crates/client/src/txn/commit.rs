@@ -1,19 +1,20 @@
-//! The commit of a transaction: one phase, asynchronous, or two phases, whichever the stores allow.
+//! Commits a transaction with 1PC, async commit or 2PC, depending on what the stores allow.
 //!
-//! 1. All keys are prewritten, wherever they are; locks of others in the way are resolved. If one region has all keys,
-//!    that may be the commit already. If every store gave a timestamp, the transaction is committed at the largest.
-//! 2. Else a timestamp is drawn and the primary is committed at it. This step decides.
-//! 3. The other keys follow. Nobody has to wait for that, and if nobody does it, those who meet the locks will
-//!    ([`Finished::then`]).
+//! 1. Prewrite all keys, resolving any conflicting locks. If all keys are in one region, this may
+//!    already commit the transaction (1PC). If every store returns a minimum commit timestamp, the
+//!    transaction is committed at the largest one (async commit).
+//! 2. Otherwise, fetch a commit timestamp and commit the primary key. This is the commit point.
+//! 3. Commit the remaining keys ([`Finished::then`]). The caller need not wait for this. If it
+//!    never happens, other clients resolve the locks.
 //!
 //! Invariants:
-//! 1. The result is a commit only if the transaction is committed, and a failure only if it never will be; everything
-//!    else is [`Error::Undetermined`].
-//! 2. Nothing is rolled back blindly that may be committed: what may be, is asked for as anybody would who met the
-//!    locks (`Resolver::of_own`). The answer that it is rolled back counts only above the GC safe point: below it a commit
-//!    may have been forgotten.
-//! 3. An optimistic transaction waits only for locks of those that began before it, and gives way to others. So no two wait
-//!    for each other until their locks are too old.
+//! 1. The result is a success only if the transaction is committed, and a failure only if it can
+//!    never commit. Otherwise it is [`Error::Undetermined`].
+//! 2. A transaction that may be committed is never rolled back without checking its status, as any
+//!    other client would (`Resolver::for_own_txn`). A rolled-back status is trusted only above the
+//!    GC safe point, because GC may have removed a commit record below it.
+//! 3. An optimistic transaction waits only for locks of older transactions, and aborts on locks of
+//!    newer ones. Two transactions therefore never block each other until their locks expire.
 
 use std::time::Duration;
 
@@ -29,66 +30,69 @@ use super::{
 };
 use crate::{Error, Result, backoff::Obstacle, error::Kind};
 
-/// What is to be committed.
+/// The mutations and parameters of a commit.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The changes, sorted by key, each key once.
+    /// The mutations, sorted by key and without duplicate keys.
     pub mutations: Vec<Mutation>,
-    /// One of the keys that get a lock. `None`: none does.
+    /// The primary key, or `None` if no mutation takes a lock.
     pub primary: Option<Bytes>,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// As of when its keys were locked; zero: it is optimistic.
+    /// The timestamp at which the pessimistic locks were acquired, or zero for an optimistic
+    /// transaction.
     pub for_update_ts: TimeStamp,
-    /// When it began, on the clock of [`Machine::step`].
+    /// The time at which the transaction began, on the clock passed to [`Machine::step`].
     pub began: Duration,
-    /// How long its locks live from now on.
+    /// How long the locks remain valid after they are prewritten.
     pub ttl: Duration,
-    /// The fewest phases that it asks for.
+    /// The commit protocol to attempt first.
     pub mode: CommitMode,
 }
 
-/// How the commit ended.
+/// The outcome of a commit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finished {
-    /// When the transaction committed; `None`: it had nothing to write. Or why it did not.
+    /// The commit timestamp or the error. `Ok(None)` means that there was nothing to write.
     pub result: Result<Option<TimeStamp>>,
-    /// What is to be done about its locks. If it is not, others do it when they meet them.
+    /// A cleanup command that commits or rolls back the remaining locks. If it is not run, other
+    /// clients resolve the locks when they encounter them.
     pub then: Option<Command>,
 }
 
-/// Where the commit is.
+/// The current step of a commit.
 #[derive(Debug)]
 enum State {
-    /// The timestamp above which it has to commit is drawn.
+    /// Fetching a timestamp as the lower bound for the commit timestamp.
     Floor,
-    /// Keys are prewritten.
+    /// Prewriting the keys.
     Prewriting,
-    /// Locks in the way are resolved.
+    /// Resolving locks that blocked the prewrite.
     Resolving(Resolver),
-    /// Locks in the way may live a while.
+    /// Backing off, because the prewrite is blocked by unexpired locks.
     Waiting,
-    /// The commit timestamp is drawn.
+    /// Fetching the commit timestamp.
     Drawing,
-    /// The primary is committed.
+    /// Committing the primary key.
     Committing(TimeStamp),
-    /// Something went wrong, and it is asked what the transaction came to.
+    /// Checking the transaction's status after an error that left the outcome unknown.
     Settling(Resolver, Error),
-    /// It is said to be rolled back, and it is asked whether a commit of its time would still be known, past locks of others.
+    /// The status is "rolled back". Reading the primary key, ignoring other transactions' locks, to
+    /// verify that GC cannot have removed a commit record.
     Remembering(Error, ReadAt),
 }
 
-/// A commit on its way.
+/// The state machine for one commit.
 #[derive(Debug)]
 pub struct Commit {
     plan: Plan,
     timeout: Duration,
-    /// What is still to be prewritten.
+    /// The mutations that remain to be prewritten.
     left: Prewrite,
-    /// The largest timestamp that stores gave.
+    /// The largest minimum commit timestamp returned by any store.
     min_commit_ts: TimeStamp,
-    /// Something was sent that may have committed it: the commit of its primary, or a prewrite that asks for less than two
-    /// phases.
+    /// Whether a request that may have committed the transaction has been sent. This is either the
+    /// primary's commit, or an async commit or 1PC prewrite.
     may_be_decided: bool,
     state: State,
     patience: Patience,
@@ -96,13 +100,14 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// A commit that may take `timeout`, and as long again to find out what happened if that is not enough. The seed
-    /// decides how waits are spread, nothing else.
+    /// Creates a commit that may take up to `timeout`. If the outcome is unknown by then,
+    /// determining it may take another `timeout`. `seed` only affects backoff jitter.
     pub fn new(plan: Plan, timeout: Duration, seed: u64) -> Commit {
         let primary = plan.primary.clone().unwrap_or_default();
         let mut secondaries = locked_keys(&plan.mutations);
         let mut mode = plan.mode;
-        // A check leaves no lock. Whoever meets the others could not know that it failed, and would commit them.
+        // `CheckNotExists` leaves no lock, so a client that resolves an async commit could not see
+        // that the check failed, and would commit the other keys. Such transactions must use 2PC.
         let checks = secondaries.len() < plan.mutations.len();
         if checks || !plan::may_be_async(&secondaries) {
             mode = CommitMode::TwoPhase;
@@ -136,7 +141,8 @@ impl Commit {
         }
         match (std::mem::replace(&mut self.state, State::Waiting), input) {
             (State::Floor, Input::Timestamp(Ok(ts))) => {
-                // Whoever committed before this commit began, has committed at or below `ts`.
+                // Every transaction that committed before this commit started has a commit
+                // timestamp at or below `ts`.
                 self.left.min_commit_ts = self.left.min_commit_ts.max(TimeStamp(ts.0 + 1));
                 self.prewrite(now)
             }
@@ -157,7 +163,7 @@ impl Commit {
             (State::Remembering(error, at), input) => Ok(self.on_remembered(now, error, at, input)),
             (_, Input::Ran(Err(error)) | Input::Timestamp(Err(error))) => Err(error),
             (state, _) => {
-                let what = format!("an input that nobody asked for, in {state:?}");
+                let what = format!("unexpected input in commit state {state:?}");
                 Err(Error::BadAnswer { who: "this client".to_owned(), what })
             }
         }
@@ -170,7 +176,8 @@ impl Commit {
         }
         match self.left.mode {
             CommitMode::TwoPhase => self.prewrite(now),
-            // The stores choose the timestamp, each by what it has seen.
+            // The stores derive the commit timestamp from the timestamps that they have seen, so
+            // first fetch a lower bound from the TSO.
             CommitMode::Async | CommitMode::OnePhase => {
                 self.state = State::Floor;
                 Ok(Output::Timestamp)
@@ -195,7 +202,8 @@ impl Commit {
             Reply::Prewritten { one_phase_ts, .. } if one_phase_ts != TimeStamp::ZERO => {
                 return Ok(Output::Done(Finished { result: Ok(Some(one_phase_ts)), then: None }));
             }
-            // One that falls back takes all with it: the timestamps of the others decide nothing then.
+            // If any store falls back to 2PC, the whole transaction does, and the other stores'
+            // timestamps no longer determine the commit timestamp.
             Reply::Prewritten { min_commit_ts: TimeStamp::ZERO, .. } => {
                 self.left.mode = CommitMode::TwoPhase;
             }
@@ -211,7 +219,7 @@ impl Commit {
                 KeyError::Locked(lock) if self.gives_way_to(&lock) => {
                     let start_ts = self.plan.start_ts;
                     let reason = format!(
-                        "{} is locked by transaction {}, which began later",
+                        "key {} is locked by newer transaction {}",
                         key::display(&lock.key),
                         lock.start_ts
                     );
@@ -227,7 +235,7 @@ impl Commit {
             return self.resolve(now, Resolver::new(locks, TimeStamp::ZERO), Told::Start);
         }
         if self.plan.primary.is_none() {
-            // Nothing was written; what must not exist does not.
+            // The transaction had only `CheckNotExists` mutations, and they all passed.
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
         match self.left.mode {
@@ -280,7 +288,8 @@ impl Commit {
     fn on_commit_ts(&mut self, now: Duration, ts: TimeStamp) -> Result<Output<Finished>, Error> {
         self.state = State::Drawing;
         if ts < self.min_commit_ts {
-            // Somebody who read in the future pushed it; time passes.
+            // A read at a future timestamp pushed the minimum commit timestamp. Wait for the TSO to
+            // catch up.
             let error = error_of(
                 &KeyError::CommitTooEarly { min_commit_ts: self.min_commit_ts },
                 self.plan.start_ts,
@@ -318,10 +327,12 @@ impl Commit {
         }
     }
 
-    /// The transaction can't go on, because of `error`.
+    /// Handles a fatal `error`. Rolls back if the transaction definitely has not committed, and
+    /// otherwise checks its status.
     fn fail(&mut self, now: Duration, error: Error) -> Output<Finished> {
-        // A key that somebody else has written since will never be prewritten, nor one that this client may not write, nor any in a
-        // cluster of raw data, and nothing more is to be learned of those; of everything else an earlier sending may still be on its way.
+        // A write conflict, a missing role or a key mode conflict means that the prewrite can never
+        // succeed, so the failure is definite. After any other error, an earlier attempt may still
+        // be in flight and commit the transaction.
         let is_over = match self.may_be_decided {
             _ if mutant!("client_doubt_is_failure") => true,
             true => matches!(
@@ -339,20 +350,22 @@ impl Commit {
         }
     }
 
-    /// Takes back what the transaction may have locked, now or by a prewrite that is still on its way.
+    /// Returns the command that rolls back every key that the transaction may have locked, or that
+    /// an in-flight prewrite may still lock.
     fn rollback(&self, because: &Error) -> Option<Command> {
         let mut keys = locked_keys(&self.plan.mutations);
         if let Error::WriteConflict { key, .. } = because
             && self.is_optimistic()
         {
-            // It has no lock of ours and will never take one. Where many want the same key, a record for each who did not get
-            // it would keep the others waiting.
+            // This transaction has no lock on the conflicting key and can never acquire one. On a
+            // hot key, writing a rollback record for every loser would delay the other
+            // transactions.
             keys.retain(|other| other != key);
         }
         (!keys.is_empty()).then(|| Command::Rollback { keys, start_ts: self.plan.start_ts })
     }
 
-    /// Asks what became of the transaction, and ends it if nothing did.
+    /// Starts checking the transaction's status, which rolls it back unless it has committed.
     fn settle(&mut self, now: Duration, error: Error) -> Output<Finished> {
         self.patience = Patience::new("commit", self.timeout, self.seed.wrapping_add(1));
         self.patience.start(now);
@@ -408,7 +421,8 @@ impl Commit {
         }
     }
 
-    /// A store that has collected garbage above the start of the transaction refuses a read as of then.
+    /// Reads the primary key at the start timestamp. The store rejects this read if the GC safe
+    /// point has passed that timestamp.
     fn remember(&mut self, now: Duration, error: Error, at: ReadAt) -> Output<Finished> {
         let read = Command::Get { key: self.left.primary.clone(), at: at.clone() };
         match self.patience.run(now, read) {
@@ -430,7 +444,8 @@ impl Commit {
         let Input::Ran(Ok(read)) = input else { return self.settled(None, error) };
         match read.errors.first() {
             None => self.settled(Some(TimeStamp::ZERO), error),
-            // The lock of somebody who began earlier says nothing about garbage.
+            // An older transaction's lock says nothing about the safe point, so retry and ignore
+            // that lock.
             Some(KeyError::Locked(lock)) if !at.resolved.contains(&lock.start_ts) => {
                 at.resolved.push(lock.start_ts);
                 self.remember(now, error, at)
@@ -439,7 +454,8 @@ impl Commit {
         }
     }
 
-    /// `decision`: when the transaction was committed; zero: rolled back.
+    /// Builds the final result from `decision`, which is the commit timestamp, zero if rolled back,
+    /// or `None` if unknown.
     fn settled(&self, decision: Option<TimeStamp>, error: Error) -> Output<Finished> {
         let finished = match decision {
             Some(TimeStamp::ZERO) => {
@@ -468,7 +484,7 @@ impl Commit {
     }
 }
 
-/// The keys that get a lock.
+/// Returns the keys that prewrite locks, which excludes `CheckNotExists` mutations.
 fn locked_keys(mutations: &[Mutation]) -> Vec<Bytes> {
     let locks = |mutation: &&Mutation| mutation.op != Op::CheckNotExists;
     mutations.iter().filter(locks).map(|mutation| mutation.key.clone()).collect()

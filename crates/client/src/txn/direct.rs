@@ -1,7 +1,8 @@
-//! Commands as crate `txn` has them, for stores in the same process: the simulator's, and those of this crate's tests.
+//! Converts commands to and from the types of the `txn` crate, for in-process stores in the
+//! simulator and in this crate's tests.
 //!
-//! What travels over the wire is turned into the same commands twice, here (`shell/send_txn.rs`) and in the server's
-//! services. This is both in one step, field by field, and decides nothing.
+//! Over gRPC a command is converted twice, by `shell/send_txn.rs` and then by the server. This
+//! module does both conversions in one step, field by field, and contains no protocol logic.
 
 use engine::Snapshot;
 use txn::{
@@ -19,15 +20,16 @@ use super::command::{
 };
 use crate::request::{Direction, Pair};
 
-/// The transactions whose locks are none to a read, as [`txn::Read`] wants them.
+/// Returns the start timestamps of the locks that a read may ignore, in the form that [`txn::Read`]
+/// expects.
 pub fn resolved(at: &ReadAt) -> Vec<u64> {
     at.resolved.iter().map(|ts| ts.0).collect()
 }
 
-/// Reads a key.
+/// Reads one key.
 ///
 /// # Errors
-/// Those of the engine.
+/// Returns any engine error.
 pub fn read_key(
     read: &txn::Read<'_>,
     snapshot: &dyn Snapshot,
@@ -43,10 +45,10 @@ pub fn read_key(
     })
 }
 
-/// Reads some keys. Those that are locked are left out, and said to be.
+/// Reads several keys. Locked keys are omitted from the pairs and reported as key errors.
 ///
 /// # Errors
-/// Those of the engine.
+/// Returns any engine error.
 pub fn read_keys(
     read: &txn::Read<'_>,
     snapshot: &dyn Snapshot,
@@ -62,10 +64,10 @@ pub fn read_keys(
     Ok(Answered { errors, ..Answered::ok(Reply::Pairs(pairs)) })
 }
 
-/// Reads a range up to the first lock in the way, and says which there are.
+/// Scans a range. Returns the pairs before the first lock, and reports all locks as key errors.
 ///
 /// # Errors
-/// Those of the engine.
+/// Returns any engine error.
 pub fn scan(
     read: &txn::Read<'_>,
     snapshot: &dyn Snapshot,
@@ -90,7 +92,7 @@ pub fn scan(
     Ok(Answered { errors, ..Answered::ok(Reply::Pairs(pairs)) })
 }
 
-/// A prewrite.
+/// Converts a prewrite request.
 pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
     let is_pessimistic = prewrite.for_update_ts != TimeStamp::ZERO;
     let mutations = prewrite.mutations.into_iter().map(|mutation| txn::commands::Mutation {
@@ -125,7 +127,7 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
     }
 }
 
-/// What a prewrite came to.
+/// Converts a prewrite result.
 pub fn prewritten(answer: PrewriteAnswer) -> Answered {
     match answer.errors.is_empty() {
         true => Answered::ok(Reply::Prewritten {
@@ -136,7 +138,7 @@ pub fn prewritten(answer: PrewriteAnswer) -> Answered {
     }
 }
 
-/// A request for locks.
+/// Converts a pessimistic lock request.
 pub fn lock(lock: LockKeys) -> PessimisticLock {
     let should_not_exist = lock.must_not_exist;
     let wanted = |key: Bytes| PessimisticKey { key, should_not_exist };
@@ -154,13 +156,13 @@ pub fn lock(lock: LockKeys) -> PessimisticLock {
     }
 }
 
-/// What a request for locks on `keys` came to.
+/// Converts the result of a pessimistic lock request for `keys`.
 pub fn locked(keys: Vec<Bytes>, answer: PessimisticLockAnswer) -> Answered {
     let pair = |(key, found): (Bytes, LockedKey)| Some(Pair { key, value: found.value? });
     Answered::ok(Reply::Pairs(keys.into_iter().zip(answer.results).filter_map(pair).collect()))
 }
 
-/// The question what became of a transaction.
+/// Converts a transaction status check.
 pub fn check_status(check: CheckStatus) -> CheckTxnStatus {
     CheckTxnStatus {
         primary: check.primary,
@@ -175,7 +177,7 @@ pub fn check_status(check: CheckStatus) -> CheckTxnStatus {
     }
 }
 
-/// What became of a transaction.
+/// Converts the result of a transaction status check.
 pub fn status(status: TxnStatus) -> Answered {
     Answered::ok(Reply::Status {
         ttl_ms: status.lock_ttl,
@@ -191,7 +193,7 @@ pub fn status(status: TxnStatus) -> Answered {
     })
 }
 
-/// What there is of secondary keys.
+/// Converts the result of a secondary lock check.
 pub fn secondaries(found: SecondaryLocks) -> Answered {
     Answered::ok(Reply::Secondaries {
         locks: found.locks.into_iter().map(found_lock).collect(),
@@ -199,7 +201,7 @@ pub fn secondaries(found: SecondaryLocks) -> Answered {
     })
 }
 
-/// A lock that somebody has.
+/// Converts a lock reported by the store.
 pub fn found_lock(info: LockInfo) -> Lock {
     Lock {
         key: info.key,
@@ -214,7 +216,7 @@ pub fn found_lock(info: LockInfo) -> Lock {
     }
 }
 
-/// Why the state of a key is against a command.
+/// Converts a key error.
 pub fn key_error(error: txn::KeyError) -> KeyError {
     use txn::KeyError as Theirs;
     match error {

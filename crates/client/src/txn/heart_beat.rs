@@ -1,7 +1,8 @@
-//! The life sign of a transaction that takes long: as long as it is given, nobody ends the transaction.
+//! Transaction heartbeats, which extend the primary lock's TTL so that other clients do not roll
+//! back a long transaction.
 //!
-//! Whoever drives it stops when the transaction ends. It ends by itself when the primary does not know the transaction
-//! any more, or when the transaction is older than any should be.
+//! The driver stops the heartbeat when the transaction ends. It also stops by itself if the primary
+//! lock is gone, or if the transaction exceeds its maximum lifetime.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::{
     machine::{Input, Machine, Output},
 };
 
-/// Prolongs a transaction.
+/// A state machine that periodically extends a transaction's lock TTL.
 #[derive(Debug)]
 pub struct HeartBeat {
     primary: Bytes,
@@ -22,8 +23,8 @@ pub struct HeartBeat {
 }
 
 impl HeartBeat {
-    /// For the transaction `start_ts` that began at `began`, on the clock of [`Machine::step`], and whose locks live
-    /// for `ttl` after each beat.
+    /// Creates a heartbeat for transaction `start_ts`. `began` is its start time on the clock
+    /// passed to [`Machine::step`]. Each heartbeat keeps the locks valid for another `ttl`.
     pub fn new(primary: Bytes, start_ts: TimeStamp, began: Duration, ttl: Duration) -> HeartBeat {
         HeartBeat { primary, start_ts, began, ttl }
     }
@@ -45,7 +46,7 @@ impl Machine for HeartBeat {
                 },
                 timeout: self.ttl / 2,
             },
-            // Also after a failure: the next one may get through.
+            // Continue after a failed request too, because the next heartbeat may succeed.
             Input::Start | Input::Ran(_) | Input::Timestamp(_) => Output::Wait(self.ttl / 2),
         }
     }

@@ -1,9 +1,10 @@
-//! Pessimistic locks: keys are taken before it is known what is written to them, and their newest values are read.
+//! Acquires pessimistic locks, and optionally reads the latest values of the locked keys.
 //!
-//! A key that was written since the lock was asked for is asked for again as of a later time: the value that comes
-//! back is always the newest, and nobody changes it any more.
+//! On a write conflict, the request is retried with a newer `for_update_ts`. The returned values
+//! are therefore always the latest, and cannot change while the locks are held.
 //!
-//! If it fails, what was locked by it is taken back ([`Finished::then`]); what the transaction had locked before stays.
+//! On failure, the locks acquired by this request are released ([`Finished::then`]). Locks that the
+//! transaction held before are kept.
 
 use std::time::Duration;
 
@@ -16,75 +17,78 @@ use super::{
 };
 use crate::{Error, Result, backoff::Obstacle, request::Pair};
 
-/// Longest that a store may let a lock request wait for somebody else: then the one who has the key is looked at.
+/// How long a store may wait for another transaction's lock. After that, the client checks the
+/// status of the lock holder.
 const WAIT_AT_STORE: Duration = Duration::from_secs(1);
 
-/// What a transaction wants to know of keys that it locks.
+/// The extra work that a pessimistic lock request performs on its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// Nothing.
+    /// Only lock the keys.
     Nothing,
-    /// Their newest values.
+    /// Also return the latest values of the keys.
     Values,
-    /// That none of them exists; else it does not want the locks.
+    /// Lock the keys only if none of them exists.
     Absence,
 }
 
-/// What is to be locked.
+/// The keys and parameters of a pessimistic lock request.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Which keys, sorted, each once.
+    /// The keys to lock, sorted and without duplicates.
     pub keys: Vec<Bytes>,
-    /// Those of them that the transaction has locked before: they stay locked whatever happens here.
+    /// The subset of `keys` that the transaction has already locked. These stay locked even if the
+    /// request fails.
     pub held: Vec<Bytes>,
-    /// What is to be known of them.
+    /// Whether to also read the values or check that the keys do not exist.
     pub wish: Wish,
-    /// The key at which the transaction will be decided.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The transaction.
+    /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// When it began, on the clock of [`Machine::step`].
+    /// The time at which the transaction began, on the clock passed to [`Machine::step`].
     pub began: Duration,
-    /// How long its locks live from now on.
+    /// How long the locks remain valid after they are acquired.
     pub ttl: Duration,
-    /// It has no other lock.
+    /// Whether the transaction holds no locks yet.
     pub is_first: bool,
 }
 
-/// The locked keys.
+/// The result of a successful pessimistic lock request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Locked {
-    /// Those that exist, with their values, sorted, if values were asked for.
+    /// The keys that exist and their values, sorted by key. Empty unless values were requested.
     pub pairs: Vec<Pair>,
-    /// As of when they were locked.
+    /// The timestamp at which the keys were locked.
     pub for_update_ts: TimeStamp,
 }
 
-/// How it ended.
+/// The outcome of a pessimistic lock request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finished {
-    /// The locked keys, or why they are not.
+    /// The locked keys, or the error.
     pub result: Result<Locked>,
-    /// What is to be done about those that were. If it is not, others do it when they meet them.
+    /// After a failure, a cleanup command that releases any locks that were acquired. If it is not
+    /// run, other clients resolve the locks when they encounter them.
     pub then: Option<Command>,
 }
 
 #[derive(Debug)]
 enum State {
-    /// The time as of which is drawn.
+    /// Fetching the `for_update_ts`.
     Drawing,
-    /// Keys are being locked.
+    /// Locking the keys.
     Locking,
-    /// Locks in the way are resolved.
+    /// Resolving locks that blocked the request.
     Resolving(Box<Resolver>),
 }
 
-/// Locks on their way.
+/// The state machine for one pessimistic lock request.
 #[derive(Debug)]
 pub struct Lock {
     plan: Plan,
     for_update_ts: TimeStamp,
-    /// What is still to be locked.
+    /// The keys that remain to be locked.
     left: Vec<Bytes>,
     pairs: Vec<Pair>,
     state: State,
@@ -92,7 +96,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Locks in at most `timeout`. The seed decides how waits are spread, nothing else.
+    /// Creates a lock request that may take up to `timeout`. `seed` only affects backoff jitter.
     pub fn new(plan: Plan, timeout: Duration, seed: u64) -> Lock {
         Lock {
             left: plan.keys.clone(),
@@ -111,7 +115,8 @@ impl Lock {
                 Ok(Output::Timestamp)
             }
             (State::Drawing, Input::Timestamp(ts)) => {
-                // As of this moment all is locked anew: what was seen before may be old.
+                // Lock all keys again at the new timestamp, because values read earlier may be
+                // stale.
                 self.for_update_ts = ts?;
                 if !mutant!("client_keeps_old_values") || self.left.is_empty() {
                     self.left = self.plan.keys.clone();
@@ -214,7 +219,8 @@ impl Machine for Lock {
             let (start_ts, for_update_ts) = (self.plan.start_ts, self.for_update_ts);
             let mut keys = self.plan.keys.clone();
             keys.retain(|key| !self.plan.held.contains(key));
-            // Nothing was asked for before there was a time.
+            // Without a `for_update_ts`, no lock request has been sent and there is nothing to
+            // release.
             let is_any = for_update_ts != TimeStamp::ZERO && !keys.is_empty();
             let then = is_any.then_some(Command::Unlock { keys, start_ts, for_update_ts });
             Output::Done(Finished { result: Err(error), then })

@@ -1,7 +1,8 @@
-//! What the machines of this module have in common.
+//! The interface and retry helpers shared by the transaction state machines.
 //!
-//! A machine does one thing at a time: every [`Output`] but `Done` is answered by exactly one [`Input`]. What goes to
-//! many stores at once is one command, which a [`Call`](crate::Call) carries out.
+//! A state machine does one thing at a time: the driver responds to every [`Output`] except `Done`
+//! with exactly one [`Input`]. Work that spans several stores is a single command, which a
+//! [`Call`](crate::Call) executes.
 
 use std::time::Duration;
 
@@ -13,47 +14,48 @@ use crate::{
     backoff::{Backoff, Obstacle},
 };
 
-/// What happened.
+/// An event that the driver passes to [`Machine::step`].
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Begin. The first input, once.
+    /// Starts the state machine. Must be the first input, and must be passed only once.
     Start,
-    /// The command is carried out, or was given up.
+    /// The result of an [`Output::Run`] command.
     Ran(Result<Answered, Error>),
-    /// A timestamp, later than every one that was given out before it was asked for.
+    /// The result of [`Output::Timestamp`]. The timestamp is greater than all that were issued
+    /// before it was requested.
     Timestamp(Result<TimeStamp, Error>),
-    /// The wait is over.
+    /// An [`Output::Wait`] timer expired.
     Timer,
 }
 
-/// What to do.
+/// An action that the driver must perform for a [`Machine`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output<T> {
-    /// Carry out a command, within `timeout`; answer `Ran`.
+    /// Execute a command within `timeout`, and pass the result as [`Input::Ran`].
     Run {
-        /// What.
+        /// The command to execute.
         command: Command,
-        /// How long it may take, retries included.
+        /// The timeout for the command, including retries.
         timeout: Duration,
     },
-    /// Draw a timestamp; answer `Timestamp`.
+    /// Fetch a timestamp from the TSO, and pass it as [`Input::Timestamp`].
     Timestamp,
-    /// Answer `Timer` after so long.
+    /// Wait for this duration, then pass [`Input::Timer`].
     Wait(Duration),
-    /// The machine is at its end.
+    /// The state machine has finished with this result.
     Done(T),
 }
 
-/// A step machine of this module.
+/// A state machine for one transactional operation.
 pub trait Machine {
-    /// What it comes to.
+    /// The result of the operation.
     type Result;
 
-    /// Takes in what happened at `now` (a monotonic reading) and says what to do.
+    /// Processes `input` at the monotonic time `now`, and returns the next action.
     fn step(&mut self, now: Duration, input: Input) -> Output<Self::Result>;
 }
 
-/// A machine whose timestamps are asked for until there is one, as long as there is time.
+/// Wraps a state machine and retries its failed timestamp requests with backoff, up to a timeout.
 #[derive(Debug)]
 pub struct Insistent<M> {
     machine: M,
@@ -62,7 +64,8 @@ pub struct Insistent<M> {
 }
 
 impl<M> Insistent<M> {
-    /// `machine`, and how long one timestamp may take. The seed decides how waits are spread, nothing else.
+    /// Wraps `machine`. `timeout` limits the time spent fetching each timestamp. `seed` only
+    /// affects backoff jitter.
     pub fn new(machine: M, timeout: Duration, seed: u64) -> Insistent<M> {
         let patience = Patience::new("timestamp", timeout, seed);
         Insistent { machine, patience, is_waiting: false }
@@ -96,7 +99,7 @@ impl<M: Machine> Machine for Insistent<M> {
     }
 }
 
-/// How long a machine goes on: its time, its waits, and what first went wrong.
+/// The timeout, backoff state and first error of one operation.
 #[derive(Debug)]
 pub(super) struct Patience {
     operation: &'static str,
@@ -112,7 +115,7 @@ impl Patience {
         Patience { operation, timeout, started, backoff, first_error: None }
     }
 
-    /// Its time begins.
+    /// Starts the timeout at `now`.
     pub(super) fn start(&mut self, now: Duration) {
         self.started = now;
     }
@@ -121,10 +124,10 @@ impl Patience {
         self.started.saturating_add(self.timeout).saturating_sub(now)
     }
 
-    /// Runs a command in the time that is left.
+    /// Returns an output that runs `command` with the remaining time as its timeout.
     ///
     /// # Errors
-    /// None is.
+    /// Returns `Timeout` if no time remains.
     pub(super) fn run<T>(&mut self, now: Duration, command: Command) -> Result<Output<T>, Error> {
         match self.left(now) {
             Duration::ZERO => Err(self.give_up(now)),
@@ -132,10 +135,10 @@ impl Patience {
         }
     }
 
-    /// How long to wait because of `error`, at most `at_most`.
+    /// Records `error` and returns the backoff delay, capped at `at_most`.
     ///
     /// # Errors
-    /// The wait would last longer than there is time; with the first reason.
+    /// Returns `Timeout` with the first recorded error if the delay would reach the deadline.
     pub(super) fn wait(
         &mut self,
         now: Duration,
@@ -160,13 +163,13 @@ impl Patience {
     }
 }
 
-/// The error of a transaction for one that stores gave.
+/// Converts a store's key error into a client error for transaction `start_ts`.
 pub(super) fn error_of(error: &KeyError, start_ts: TimeStamp) -> Error {
     let aborted = |reason: &str| Error::Aborted { start_ts, reason: reason.to_owned() };
     match error {
         KeyError::Locked(lock) => Error::Locked { lock_ts: lock.start_ts, key: lock.key.clone() },
         KeyError::Conflict { commit_ts: TimeStamp::ZERO, .. } => {
-            aborted("somebody who met its locks has ended it")
+            aborted("another client resolved its locks")
         }
         KeyError::Conflict { key, commit_ts } => {
             Error::WriteConflict { start_ts, conflict_commit_ts: *commit_ts, key: key.clone() }
@@ -175,15 +178,16 @@ pub(super) fn error_of(error: &KeyError, start_ts: TimeStamp) -> Error {
         KeyError::Deadlock { key, lock_ts } => {
             Error::Deadlock { start_ts, lock_ts: *lock_ts, key: key.clone() }
         }
-        KeyError::CommitTooEarly { .. } => aborted("its commit came too early"),
-        KeyError::Unknown => aborted("its primary does not know it"),
-        KeyError::LockNotFound { .. } => aborted("its locks are gone"),
-        KeyError::NotPrimary => aborted("it has another primary"),
+        KeyError::CommitTooEarly { .. } => aborted("commit timestamp is below the minimum commit timestamp"),
+        KeyError::Unknown => aborted("transaction not found at its primary key"),
+        KeyError::LockNotFound { .. } => aborted("lock not found"),
+        KeyError::NotPrimary => aborted("primary key mismatch"),
         KeyError::Aborted(reason) => aborted(reason),
     }
 }
 
-/// An answer of another kind than the command's would be a bug of `plan.rs`.
+/// Returns the error for a reply that does not match its command type, which would be a bug in
+/// `plan.rs`.
 pub(super) fn surprise(answered: &Answered) -> Error {
     Error::BadAnswer { who: "this client".to_owned(), what: format!("{:?}", answered.reply) }
 }

@@ -1,25 +1,27 @@
-//! Transactions: Percolator's protocol from the client's side.
+//! The client side of the Percolator transaction protocol.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `command.rs` | what is asked of stores, and what they answer |
-//! | `plan.rs` | how a command is cut into regions, for [`Call`](crate::Call) |
-//! | `transaction.rs` | what a transaction wrote and locked so far |
-//! | `machine.rs` | what machines have in common |
-//! | `read.rs` | one read of a snapshot |
-//! | `commit.rs` | one commit |
-//! | `lock.rs` | one request for pessimistic locks |
-//! | `resolve.rs` | locks of others in the way of these three |
-//! | `heart_beat.rs` | the life sign of a transaction that takes long |
-//! | `direct.rs` | commands for stores in the same process |
+//! | `command.rs` | the commands sent to stores, and their responses |
+//! | `plan.rs` | splitting a command by region, for [`Call`](crate::Call) |
+//! | `transaction.rs` | a transaction's write buffer and locks |
+//! | `machine.rs` | the interface shared by the state machines |
+//! | `read.rs` | snapshot reads |
+//! | `commit.rs` | commits |
+//! | `lock.rs` | pessimistic locking |
+//! | `resolve.rs` | resolving other transactions' locks during reads, commits and locking |
+//! | `heart_beat.rs` | heartbeats that keep a long transaction alive |
+//! | `direct.rs` | running commands on in-process stores |
 //!
-//! There are two layers of step machines. A machine of this module knows the protocol: which command is next, given
-//! what the last one came to. It does one thing at a time and knows no regions. Each command is carried out by a
-//! [`Call`](crate::Call), which knows regions, stores and retries, and no protocol. Every command may be executed
-//! twice, so a call sends it until it is answered.
+//! There are two layers of state machines. Those in this module implement the protocol: they choose
+//! the next command from the previous response, one at a time, and are unaware of regions. Each
+//! command is executed by a [`Call`](crate::Call), which handles regions, stores and retries, and
+//! is unaware of the protocol. Every command is idempotent, so a call retries it until it gets a
+//! response or times out.
 //!
-//! A client may stop between any two steps. What it leaves behind are locks, and whoever meets them finds out from
-//! the primary, or from all keys together, what became of the transaction.
+//! A client may crash between any two steps and leave locks behind. Another client that encounters
+//! them determines the transaction's status from the primary key, or from all keys for an async
+//! commit.
 
 pub mod command;
 pub mod commit;

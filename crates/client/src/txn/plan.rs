@@ -1,7 +1,8 @@
-//! The plan of a command: how it is cut into commands for single regions, and how their answers become one.
+//! Splits a transactional command into per-region commands and merges their responses.
 //!
-//! As `raw.rs` for raw requests, which calls this. Keys are sorted, so that what a region holds is a run of them.
-//! Here user keys become request keys and back: everything above has user keys.
+//! This is the transactional counterpart of `raw.rs`, which calls it. Keys are sorted, so each
+//! region's keys are contiguous. User keys are converted to request keys and back here, so the
+//! layers above see only user keys.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::{
     request::{Direction, Pair},
 };
 
-/// Checks a command and turns it into commands with request keys, each small enough to be sent.
+/// Validates a command, converts its keys to request keys, and splits it into commands within the
+/// batch size limits.
 pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command>> {
     let wrap = |key: Bytes| -> Result<Bytes> {
         raw::check_key(&key)?;
@@ -63,7 +65,7 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
     })
 }
 
-/// The keys of a command that has keys and nothing that belongs to each of them.
+/// Returns the key list of a command that has a plain list of keys, without per-key data.
 fn keys_of(command: &mut Command) -> Option<&mut Vec<Bytes>> {
     match command {
         Command::BatchGet { keys, .. }
@@ -89,7 +91,7 @@ fn with_keys(command: &Command, keys: Vec<Bytes>) -> Command {
     command
 }
 
-/// By which key to look for the region.
+/// Returns the key used to look up the region for `command`.
 pub(crate) fn anchor(command: &Command) -> Anchor {
     let first = |keys: &Vec<Bytes>| Anchor::At(keys.first().cloned().unwrap_or_default());
     match command {
@@ -114,8 +116,9 @@ pub(crate) fn anchor(command: &Command) -> Anchor {
     }
 }
 
-/// Narrows a command to a region that contains its anchor, and a scan to `page` pairs. Returns what to send there and
-/// the rest, which belongs elsewhere.
+/// Restricts `command` to `region`, which must contain its routing key, and limits a scan to `page`
+/// pairs. Returns the command to send and, if any keys belong to other regions, a command for those
+/// keys.
 pub(crate) fn fit(
     command: &Command,
     region: &KeyRange,
@@ -133,7 +136,8 @@ pub(crate) fn fit(
         Command::Prewrite(prewrite) => {
             let rest = raw::split(&mut prewrite.mutations, |mutation| here(&mutation.key));
             if rest.is_some() {
-                // Two regions can't commit in one phase. If an earlier sending did, they say so.
+                // 1PC cannot span regions. If an earlier attempt already committed with 1PC, the
+                // stores report that.
                 prewrite.mode = prewrite.mode.min(super::CommitMode::Async);
             }
             rest.map(|mutations| Command::Prewrite(Prewrite { mutations, ..prewrite.clone() }))
@@ -145,8 +149,9 @@ pub(crate) fn fit(
     Ok((part, rest))
 }
 
-/// Has a store answer before nobody listens any more, also if the lock of somebody else is still there: the client has to
-/// see who that is. Zero milliseconds would be the store's own limit.
+/// Caps a lock request's wait time at `max_wait`, so that the store responds before the request
+/// times out and the client learns which transaction holds the lock. The minimum is 1 ms, because
+/// zero selects the store's default.
 pub(crate) fn limit_wait(command: &mut Command, most: Duration) {
     if let Command::Lock(lock) = command {
         let most = u64::try_from(most.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -154,17 +159,18 @@ pub(crate) fn limit_wait(command: &mut Command, most: Duration) {
     }
 }
 
-/// Marks a command that a store may have seen before.
+/// Marks a prewrite as a retry that a store may have received before.
 pub(crate) fn mark_retry(command: &mut Command) {
     if let Command::Prewrite(prewrite) = command {
         prewrite.is_retry = true;
     }
 }
 
-/// Takes in the answer to `sent`, which was made from `command`. Returns what is left of a walk.
+/// Merges the response to `sent`, which is the single-region part of `command`. For an unfinished
+/// scan, returns the command for the remaining range.
 ///
 /// # Errors
-/// The answer makes no sense, with the reason.
+/// Returns the reason if the response is invalid.
 pub(crate) fn absorb(
     merged: &mut Option<Answered>,
     command: &Command,
@@ -177,9 +183,9 @@ pub(crate) fn absorb(
     let reply = match (sent, answered.reply) {
         (_, Reply::Refused) => {
             if errors.is_empty() {
-                return Err("a refusal without a reason".to_owned());
+                return Err("command rejected without a key error".to_owned());
             }
-            // Of a walk, also what lies behind this region.
+            // A scan must retry its whole remaining range, not only this region's part.
             left = Some(match sent {
                 Command::Scan { .. } => command.clone(),
                 _ => sent.clone(),
@@ -201,7 +207,7 @@ pub(crate) fn absorb(
             if let Command::Scan { range: all, limit: wanted, direction, .. } = &mut rest {
                 let locked = errors.iter().find_map(key_of);
                 let goes_on = match &locked {
-                    // What lies before the first lock was read; go on at the lock.
+                    // The pairs before the first lock have been read, so resume at the lock.
                     Some(locked) => {
                         raw::check_page(range, *limit, *direction, &pairs)?;
                         *wanted -= pairs.len();
@@ -241,7 +247,7 @@ pub(crate) fn absorb(
                 .collect::<Result<Vec<Lock>, String>>()?;
             Reply::Secondaries { locks, commit_ts }
         }
-        (sent, _) => return Err(format!("not an answer to {}", sent.name())),
+        (sent, _) => return Err(format!("unexpected response type for {}", sent.name())),
     };
     let errors =
         errors.into_iter().map(|error| user_error(error, layout)).collect::<Result<Vec<_>, _>>()?;
@@ -254,7 +260,7 @@ pub(crate) fn absorb(
     Ok(next)
 }
 
-/// Two answers about disjoint keys.
+/// Merges two responses for disjoint sets of keys.
 fn join(a: Answered, b: Answered) -> Answered {
     let reply = match (a.reply, b.reply) {
         (Reply::Refused, reply) | (reply, Reply::Refused) => reply,
@@ -266,7 +272,7 @@ fn join(a: Answered, b: Answered) -> Answered {
             Reply::Prewritten { min_commit_ts: a, one_phase_ts },
             Reply::Prewritten { min_commit_ts: b, one_phase_ts: other },
         ) => Reply::Prewritten {
-            // One that falls back takes the others with it.
+            // If any region falls back to 2PC, the whole transaction does.
             min_commit_ts: if a.min(b) == TimeStamp::ZERO { TimeStamp::ZERO } else { a.max(b) },
             one_phase_ts: one_phase_ts.max(other),
         },
@@ -292,7 +298,7 @@ fn join(a: Answered, b: Answered) -> Answered {
     Answered { reply, errors, left }
 }
 
-/// Puts two parts of a command together again.
+/// Merges `b` into `a`. Both must be parts of the same command.
 fn extend(a: &mut Command, mut b: Command) {
     if let (Command::Prewrite(a), Command::Prewrite(b)) = (&mut *a, &mut b) {
         a.mutations.append(&mut b.mutations);
@@ -305,7 +311,7 @@ fn extend(a: &mut Command, mut b: Command) {
     }
 }
 
-/// The command as it was before [`prepare`].
+/// Converts a command back to user keys, reversing [`prepare`].
 fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, String> {
     let unwrap = |key: &mut Bytes| {
         *key = raw::user_key(key, layout)?;
@@ -316,7 +322,7 @@ fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, Stri
         Command::CheckStatus(check) => unwrap(&mut check.primary)?,
         Command::Scan { range, .. } => {
             unwrap(&mut range.start)?;
-            // The end of a keyspace is no key of it.
+            // The keyspace's end key lacks the keyspace prefix, and maps to an unbounded end.
             range.end = layout.user_key(&range.end).unwrap_or_default();
         }
         Command::Prewrite(prewrite) => {
@@ -357,7 +363,8 @@ fn user_lock(lock: Lock, layout: KeyLayout) -> Result<Lock, String> {
     })
 }
 
-/// Keys in errors are for people, unless they are those of locks.
+/// Converts the keys in an error to user keys. Lock keys must convert, because they are used to
+/// resolve the lock. Other keys are only displayed, so they are kept unchanged if conversion fails.
 fn user_error(mut error: KeyError, layout: KeyLayout) -> Result<KeyError, String> {
     match &mut error {
         KeyError::Locked(lock) => **lock = user_lock(std::mem::take(lock), layout)?,
@@ -377,7 +384,7 @@ fn user_error(mut error: KeyError, layout: KeyLayout) -> Result<KeyError, String
     Ok(error)
 }
 
-/// The key that an error about one key names.
+/// Returns the key of a lock or write conflict error.
 fn key_of(error: &KeyError) -> Option<Bytes> {
     match error {
         KeyError::Locked(lock) => Some(lock.key.clone()),
@@ -386,20 +393,20 @@ fn key_of(error: &KeyError) -> Option<Bytes> {
     }
 }
 
-/// Whether the list of secondaries may be as long as this transaction's.
+/// Returns whether `keys` are within the count and size limits for async commit.
 pub(crate) fn may_be_async(keys: &[Bytes]) -> bool {
     keys.len() <= limits::CLIENT_ASYNC_COMMIT_KEYS_MAX
         && keys.iter().map(Bytes::len).sum::<usize>() <= limits::CLIENT_ASYNC_COMMIT_BYTES_MAX
 }
 
-/// What a command is about, for errors.
+/// The keys that a command operates on, for error messages.
 pub(crate) enum About<'a> {
     Key(&'a Bytes),
     Keys(usize),
     Range(&'a KeyRange),
 }
 
-/// What a command is about.
+/// Returns the keys that `command` operates on.
 pub(crate) fn about(command: &Command) -> About<'_> {
     match command {
         Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => About::Key(key),
@@ -419,7 +426,8 @@ pub(crate) fn about(command: &Command) -> About<'_> {
     }
 }
 
-/// Makes a read smaller whose answer is larger than a store is willing to give. `None`: it cannot be cut.
+/// Splits a batch get whose response exceeds the store's size limit, and returns the second half.
+/// Returns `None` if the command cannot be split.
 pub(crate) fn halve(command: &mut Command) -> Option<Command> {
     match command {
         Command::BatchGet { keys, at } if keys.len() > 1 => {

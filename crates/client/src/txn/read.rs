@@ -1,6 +1,8 @@
-//! One read of a snapshot: asks, gets locks out of the way, and asks for the rest.
+//! Snapshot reads. A read resolves any locks that it encounters, and then retries the remaining
+//! keys.
 //!
-//! Invariant: what is returned is what was committed at or before the version, whatever happens meanwhile.
+//! Invariant: a read returns exactly the data committed at or before its timestamp, regardless of
+//! concurrent transactions.
 
 use std::time::Duration;
 
@@ -13,10 +15,10 @@ use super::{
 };
 use crate::{Error, Result, backoff::Obstacle, request::Pair};
 
-/// A read on its way.
+/// The state machine for one snapshot read.
 #[derive(Debug)]
 pub struct Read {
-    /// What is still to be read.
+    /// The command for the keys that remain to be read.
     left: Option<Command>,
     pairs: Vec<Pair>,
     resolver: Option<Resolver>,
@@ -24,7 +26,8 @@ pub struct Read {
 }
 
 impl Read {
-    /// `command` is a get, batch get or scan. The seed decides how waits are spread, nothing else.
+    /// Creates a read. `command` must be a get, batch get or scan. `seed` only affects backoff
+    /// jitter.
     pub fn new(command: Command, timeout: Duration, seed: u64) -> Read {
         let patience = Patience::new(command.name(), timeout, seed);
         Read { left: Some(command), pairs: Vec::new(), resolver: None, patience }
@@ -131,7 +134,7 @@ impl Machine for Read {
     }
 }
 
-/// A read at `version` that knows nothing of locks.
+/// Returns a [`ReadAt`] for `version` that ignores no locks.
 pub fn at(version: TimeStamp) -> ReadAt {
     ReadAt { version, resolved: Vec::new() }
 }

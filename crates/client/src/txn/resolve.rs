@@ -1,13 +1,16 @@
-//! Locks in the way: what became of their transactions, and ending those whose client is gone.
+//! The lock resolver. It checks the status of the transactions that hold blocking locks, and cleans
+//! up after finished or abandoned ones.
 //!
-//! A lock names a primary, and the primary decides. A transaction whose time is over is rolled back there, unless it
-//! commits asynchronously: then it is committed if all its keys are prewritten, and the keys say so together. What was
-//! decided is carried out on the keys that were met.
+//! Each lock refers to a primary key, which records the transaction's status. An expired
+//! transaction is rolled back at its primary key, unless it uses async commit. In that case it is
+//! committed if and only if all its keys are prewritten. The outcome is then applied to the locks
+//! that were encountered.
 //!
-//! Invariant: nothing is done to a lock but what the primary (or all keys together) decided. Doing it twice, or by
-//! several clients at once, comes to the same.
+//! Invariant: a lock is resolved only according to the primary key's status, or that of all keys
+//! for an async commit. Resolution is idempotent, so several clients can do it concurrently.
 //!
-//! It does not wait: who met locks waits as long as the transactions under way may still live.
+//! The resolver never waits. It returns the remaining TTL of live transactions, and the caller
+//! backs off.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,16 +22,18 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// What came of the locks.
+/// The result of resolving a set of locks.
 #[derive(Debug, Default)]
 pub(super) struct Resolved {
-    /// Transactions that live, and commit later than the reader reads: their locks are none to it.
+    /// Live transactions whose minimum commit timestamp was pushed above the read timestamp. The
+    /// reader can ignore their locks.
     pub(super) pushed: Vec<TimeStamp>,
-    /// The first of those that live and are in the way, and how long the one lives that ends first.
+    /// If live transactions still block the caller, the error for the first one and the shortest
+    /// remaining TTL.
     pub(super) alive: Option<(Error, Duration)>,
 }
 
-/// What to do next.
+/// The next action for the resolver's caller.
 #[derive(Debug)]
 pub(super) enum Step {
     Run(Command),
@@ -36,7 +41,7 @@ pub(super) enum Step {
     Done(Resolved),
 }
 
-/// What happened.
+/// An input to the resolver.
 #[derive(Debug)]
 pub(super) enum Told {
     Start,
@@ -44,34 +49,36 @@ pub(super) enum Told {
     Timestamp(TimeStamp),
 }
 
-/// A transaction that was met.
+/// A transaction whose locks were encountered.
 #[derive(Debug)]
 struct Met {
-    /// One of its locks.
+    /// One of the transaction's locks.
     lock: Lock,
-    /// The keys that it has locked, as far as they were met.
+    /// The keys on which its locks were encountered.
     keys: Vec<Bytes>,
-    /// Its primary does not know it, and its time is over: it is to be rolled back.
+    /// Whether to roll back if the primary key has no record of the transaction. Set once the lock
+    /// has expired.
     rollback_if_unknown: bool,
-    /// It is known to have fallen back to two phases.
+    /// Whether the transaction is known to have fallen back from async commit to 2PC.
     force_two_phases: bool,
-    /// It is the asking client's own, which has given it up: it is to end whatever time it has.
+    /// Whether this is the client's own abandoned transaction, which is resolved regardless of its
+    /// TTL.
     is_own: bool,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Waiting for the time.
+    /// Fetching the current timestamp.
     Clock,
-    /// The primary is asked.
+    /// Checking the status at the primary key.
     Status(Met),
-    /// All keys of an asynchronous commit are asked.
+    /// Checking the secondary keys of an async commit.
     Secondaries(Met, Box<Lock>),
-    /// A decision is carried out.
+    /// Committing, rolling back or releasing the locks.
     Ending,
 }
 
-/// Resolves locks.
+/// A state machine that resolves a set of locks, one transaction at a time.
 #[derive(Debug)]
 pub(super) struct Resolver {
     queue: VecDeque<Met>,
@@ -79,12 +86,14 @@ pub(super) struct Resolver {
     now_ts: TimeStamp,
     state: State,
     resolved: Resolved,
-    /// When a transaction of whose fate this is about was committed; zero: rolled back.
+    /// The commit timestamp of the most recently resolved transaction, or zero if it was rolled
+    /// back.
     decision: Option<TimeStamp>,
 }
 
 impl Resolver {
-    /// For whoever reads at `caller_ts`; zero: for a writer, who can't be let past.
+    /// Creates a resolver for `locks`. `caller_ts` is the read timestamp, or zero for a writer,
+    /// which cannot bypass locks.
     pub(super) fn new(locks: Vec<Lock>, caller_ts: TimeStamp) -> Resolver {
         let mut queue: VecDeque<Met> = VecDeque::new();
         for lock in locks {
@@ -112,7 +121,8 @@ impl Resolver {
         Resolver { queue, caller_ts, now_ts: TimeStamp::ZERO, state, resolved, decision: None }
     }
 
-    /// To find out what became of a transaction of one's own, and to end it if nothing did.
+    /// Creates a resolver that determines the status of the client's own transaction, and rolls it
+    /// back unless it has committed.
     pub(super) fn of_own(start_ts: TimeStamp, primary: Bytes) -> Resolver {
         let lock = Lock { key: primary.clone(), primary, start_ts, ..Lock::default() };
         let mut resolver = Resolver::new(vec![lock], TimeStamp::ZERO);
@@ -123,18 +133,20 @@ impl Resolver {
         resolver
     }
 
-    /// What became of the last transaction: committed, rolled back (zero), or not known.
+    /// Returns the commit timestamp of the most recently resolved transaction, zero if it was
+    /// rolled back, or `None` if unknown.
     pub(super) fn decision(&self) -> Option<TimeStamp> {
         self.decision
     }
 
-    /// Takes in what happened.
+    /// Processes an input and returns the next action.
     ///
     /// # Errors
-    /// Stores say something that can't be.
+    /// Returns an error if a store sends an unexpected key error or reply.
     pub(super) fn step(&mut self, told: Told) -> Result<Step> {
         let answered = match told {
-            // Who ends his own needs no clock.
+            // The client's own transaction is resolved regardless of its TTL, so no timestamp is
+            // needed.
             Told::Start if self.queue.iter().all(|met| met.is_own) => return self.next(),
             Told::Start => return Ok(Step::Timestamp),
             Told::Timestamp(now) => {
@@ -153,7 +165,7 @@ impl Resolver {
         }
     }
 
-    /// Goes on with the next transaction.
+    /// Starts on the next transaction, or finishes if there is none.
     fn next(&mut self) -> Result<Step> {
         match self.queue.pop_front() {
             Some(met) => Ok(self.ask(met)),
@@ -167,7 +179,7 @@ impl Resolver {
             primary: lock.primary.clone(),
             lock_ts: lock.start_ts,
             caller_ts: self.caller_ts,
-            // A time to live of zero is how a store asks to end the transaction at once.
+            // A store reports a TTL of zero to request that the lock be resolved immediately.
             current_ts: if lock.ttl_ms == 0 { TimeStamp::MAX } else { self.now_ts },
             rollback_if_unknown: met.rollback_if_unknown,
             force_two_phases: met.force_two_phases,
@@ -181,7 +193,7 @@ impl Resolver {
         match answered.errors.into_iter().next() {
             None => {}
             Some(KeyError::Unknown) => {
-                // Its prewrite of the primary may still be on its way, as long as it lives.
+                // Until the lock expires, the primary key's prewrite may still be in flight.
                 let left = self.left(met.lock.start_ts, met.lock.ttl_ms);
                 if !left.is_zero() {
                     return self.let_live(&met, left);
@@ -189,8 +201,8 @@ impl Resolver {
                 met.rollback_if_unknown = true;
                 return Ok(self.ask(met));
             }
-            // The transaction took another key for its primary after it had failed to lock the first. That lock
-            // decides nothing.
+            // The transaction chose a new primary key after failing to lock the first one. This
+            // pessimistic lock is stale and can be released.
             Some(KeyError::NotPrimary) if met.lock.is_pessimistic => {
                 return Ok(self.unlock(met));
             }
@@ -202,7 +214,7 @@ impl Resolver {
         if ttl_ms == 0 {
             return Ok(match action {
                 Action::Undecided => self.unlock(met),
-                // What it has locked and not written is nothing to commit.
+                // A pessimistic lock that was never prewritten has no value to commit.
                 Action::None | Action::Pushed if met.lock.is_pessimistic => self.unlock(met),
                 Action::None | Action::Pushed => self.end(met.lock.start_ts, met.keys, commit_ts),
             });
@@ -243,7 +255,7 @@ impl Resolver {
             return Ok(self.end_all(met, primary, commit_ts));
         }
         if locks.len() < primary.secondaries.len() && !mutant!("client_commits_half_prewritten") {
-            // One is not prewritten, and now never will be.
+            // At least one key is not prewritten, and the check has ensured that it never will be.
             return Ok(self.end_all(met, primary, TimeStamp::ZERO));
         }
         if locks.iter().any(|lock| !lock.is_async) {
@@ -254,7 +266,7 @@ impl Resolver {
         Ok(self.end_all(met, primary, earliest.max(primary.min_commit_ts)))
     }
 
-    /// Carries out the decision about an asynchronous commit on all its keys.
+    /// Commits or rolls back all keys of an async commit.
     fn end_all(&mut self, met: Met, primary: &Lock, commit_ts: TimeStamp) -> Step {
         let mut keys = primary.secondaries.clone();
         keys.push(primary.key.clone());
@@ -270,7 +282,7 @@ impl Resolver {
         Step::Run(Command::Resolve { keys, start_ts, commit_ts })
     }
 
-    /// Removes pessimistic locks.
+    /// Releases the transaction's pessimistic locks.
     fn unlock(&mut self, met: Met) -> Step {
         self.state = State::Ending;
         let for_update_ts = match met.lock.for_update_ts {
@@ -280,7 +292,7 @@ impl Resolver {
         Step::Run(Command::Unlock { keys: met.keys, start_ts: met.lock.start_ts, for_update_ts })
     }
 
-    /// The transaction lives.
+    /// Records that the transaction is still live, and moves on to the next one.
     fn let_live(&mut self, met: &Met, left: Duration) -> Result<Step> {
         let error = Error::Locked { lock_ts: met.lock.start_ts, key: met.lock.key.clone() };
         self.resolved.alive = Some(match self.resolved.alive.take() {
@@ -290,7 +302,8 @@ impl Resolver {
         self.next()
     }
 
-    /// How long the transaction may still live. What the store counts in whole milliseconds is over one later.
+    /// Returns the remaining TTL of a transaction. Stores compare whole milliseconds, so a lock
+    /// expires one millisecond after its TTL.
     fn left(&self, start_ts: TimeStamp, ttl_ms: u64) -> Duration {
         let end = start_ts.physical_ms().saturating_add(ttl_ms).saturating_add(1);
         Duration::from_millis(end.saturating_sub(self.now_ts.physical_ms()))

@@ -1,4 +1,5 @@
-//! Machines against the world of calls, with real commands in its stores.
+//! Tests of the transaction state machines against the mock cluster, whose stores run the real
+//! transaction commands.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,7 +27,7 @@ fn begin(world: &mut World, locking: Locking, mode: CommitMode) -> Transaction {
     Transaction::new(world.draw(), locking, mode, world.now)
 }
 
-/// A transaction that sets all keys to one value.
+/// Returns a transaction that sets all of `KEYS` to `value`.
 fn sets_all(world: &mut World, mode: CommitMode, value: &'static str) -> Transaction {
     let mut txn = begin(world, Locking::Optimistic, mode);
     KEYS.into_iter().for_each(|key| txn.put(key.into(), value.into()));
@@ -67,7 +68,8 @@ fn all(value: &str) -> Vec<(String, String)> {
     KEYS.map(|key| (key.to_owned(), value.to_owned())).to_vec()
 }
 
-/// A world in which all keys are "old", and whose client knows all regions.
+/// Returns a cluster in which all of `KEYS` are set to "old", and whose client has cached all
+/// regions.
 fn world(layout: KeyLayout, bounds: &[&'static str]) -> World {
     let mut world = World::new(layout, bounds);
     let txn = sets_all(&mut world, CommitMode::OnePhase, "old");
@@ -77,14 +79,15 @@ fn world(layout: KeyLayout, bounds: &[&'static str]) -> World {
     world
 }
 
-/// The faults are over and the clients that made locks are gone for long.
+/// Clears all faults and advances the clock far enough for all locks to expire.
 fn later(world: &mut World) {
     (world.is_crashed, world.then) = (false, Fault::None);
     world.faults.clear();
     world.now += Duration::from_secs(7200);
 }
 
-/// What became of a transaction, by its primary; every lock must be resolved.
+/// Returns the transaction's commit timestamp according to its primary key, or `None` if it was
+/// rolled back. All locks must already be resolved.
 fn fate(world: &mut World, txn: &Transaction) -> Option<TimeStamp> {
     let check = CheckStatus {
         primary: txn.commit_plan().primary?,
@@ -100,7 +103,7 @@ fn fate(world: &mut World, txn: &Transaction) -> Option<TimeStamp> {
         Reply::Status { ttl_ms: 0, commit_ts, .. } => {
             (commit_ts != TimeStamp::ZERO).then_some(commit_ts)
         }
-        other => panic!("{other:?}"),
+        other => panic!("expected a final transaction status, got {other:?}"),
     }
 }
 
@@ -125,7 +128,7 @@ fn each_mode_commits_in_as_few_steps_as_it_can() {
     commit a to region 1 on 1: ok
     commit of 2 keys to region 2 on 1: ok
     ");
-    // One phase is not for two regions.
+    // 1PC falls back to async commit when the keys span two regions.
     assert_eq!(sendings(CommitMode::OnePhase, &["m"]), sendings(CommitMode::Async, &["m"]));
     insta::assert_snapshot!(sendings(CommitMode::TwoPhase, &["m"]), @r"
     prewrite of 1 keys to region 1 on 1: ok
@@ -135,7 +138,9 @@ fn each_mode_commits_in_as_few_steps_as_it_can() {
     ");
 }
 
-/// Runs a commit with a fault at every sending of it, and checks what it left behind.
+/// Injects `fault` at each request of a commit in turn, and checks that the commit is atomic and
+/// its result accurate. If `is_persistent`, all later requests fail too. Returns the number of runs
+/// that reached the fault.
 fn at_every_sending(fault: &Fault, goes_on: bool) -> usize {
     let mut hit = 0;
     for layout in [KeyLayout::TxnV1, KeyLayout::TxnV2 { keyspace: 0 }] {
@@ -163,7 +168,7 @@ fn at_every_sending(fault: &Fault, goes_on: bool) -> usize {
                         assert_eq!(found, expected, "{case}");
                         assert_eq!(scan(&mut world), expected, "{case}");
                         match result {
-                            // The client has stopped, or does not know.
+                            // The client crashed (`None`), or could not determine the outcome.
                             None => {}
                             Some(Err(error)) if error.kind() == Kind::Undetermined => {
                                 assert!(goes_on, "{case}");
@@ -213,7 +218,8 @@ fn a_commit_whose_answers_are_all_lost_is_undetermined() {
     for mode in MODES {
         let mut world = world(KeyLayout::TxnV1, &["m"]);
         let txn = sets_all(&mut world, mode, "new");
-        // Two prewrites are answered.
+        // In 2PC, let both prewrites succeed so that the primary's commit is the first lost
+        // response.
         world.faults = vec![Fault::None; if mode == CommitMode::TwoPhase { 2 } else { 0 }].into();
         world.then = Fault::AnswerLost;
         let error = commit(&mut world, &txn).unwrap().unwrap_err();
@@ -224,7 +230,7 @@ fn a_commit_whose_answers_are_all_lost_is_undetermined() {
 #[test]
 fn who_may_not_write_a_key_has_not_written_it() {
     for code in [Code::RoleMissing, Code::KeyModeConflict] {
-        let message = "not here".to_owned();
+        let message = "permission denied".to_owned();
         let refused = Error::Refused { code, message: message.clone() };
         for mode in MODES {
             let mut world = world(KeyLayout::TxnV1, &["m"]);
@@ -232,7 +238,7 @@ fn who_may_not_write_a_key_has_not_written_it() {
             world.then = Fault::Store(StoreError::Refused { code, message: message.clone() });
             assert_eq!(commit(&mut world, &txn), Some(Err(refused.clone())), "{mode:?}");
         }
-        // An answer that was lost may have been another one.
+        // If an earlier response was lost, that attempt may have succeeded.
         let mut world = world(KeyLayout::TxnV1, &[]);
         let txn = sets_all(&mut world, CommitMode::OnePhase, "new");
         world.faults = [Fault::AnswerLost].into();
@@ -248,7 +254,8 @@ fn a_commit_that_the_stores_may_have_forgotten_is_undetermined() {
         let mut world = world(KeyLayout::TxnV1, &[]);
         let txn = sets_all(&mut world, mode, "new");
         let mut writer = Running::new(Commit::new(txn.commit_plan(), TIMEOUT, 3));
-        // What decides is done, and every answer about it is lost.
+        // The request that commits the transaction is executed, but all responses from then on are
+        // lost.
         world.faults = vec![Fault::None; usize::from(mode == CommitMode::TwoPhase)].into();
         world.faults.push_back(Fault::AnswerLost);
         world.then = Fault::AnswerLost;
@@ -295,7 +302,8 @@ fn who_meets_a_lock_of_one_that_began_later_gives_way_at_once() {
         let mut world = world(KeyLayout::TxnV1, &["m"]);
         let (first, second) =
             (sets_all(&mut world, mode, "first"), sets_all(&mut world, mode, "second"));
-        // The client of the second stops when one region has its locks: the two hold what each other wants.
+        // The second transaction's client crashes after prewriting one region, so each transaction
+        // will hold locks that the other needs.
         world.faults = [Fault::None, Fault::Crash(false)].into();
         assert!(commit(&mut world, &second).is_none());
         world.is_crashed = false;
@@ -304,7 +312,7 @@ fn who_meets_a_lock_of_one_that_began_later_gives_way_at_once() {
         let error = commit(&mut world, &first).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");
         assert!(world.now - began < Duration::from_millis(100), "{mode:?}: {error}");
-        assert_eq!(world.versions.locks().len(), locks, "{mode:?}: those of the second");
+        assert_eq!(world.versions.locks().len(), locks, "{mode:?}: only the second transaction's locks must remain");
         later(&mut world);
         assert_eq!(scan(&mut world), all("old"));
     }
@@ -312,7 +320,7 @@ fn who_meets_a_lock_of_one_that_began_later_gives_way_at_once() {
 
 #[test]
 fn who_gives_way_knows_that_nothing_was_committed_whoever_has_the_primary() {
-    /// Begins a transaction whose client stops before it commits.
+    /// Prewrites `key` in a transaction whose client crashes before committing.
     fn left_locked(world: &mut World, mode: CommitMode, key: &'static str) {
         let mut txn = begin(world, Locking::Optimistic, mode);
         txn.put(key.into(), "locked".into());
@@ -329,7 +337,7 @@ fn who_gives_way_knows_that_nothing_was_committed_whoever_has_the_primary() {
         assert_eq!(txn.commit_plan().primary, Some("a".into()));
         let error = commit(&mut world, &txn).unwrap().unwrap_err();
         assert_eq!(error.kind(), Kind::Conflict, "{mode:?}: {error}");
-        assert_eq!(world.versions.locks().len(), 2, "{mode:?}: those of the others");
+        assert_eq!(world.versions.locks().len(), 2, "{mode:?}: only the other transactions' locks must remain");
         later(&mut world);
         assert_eq!(scan(&mut world), all("old"));
     }
@@ -354,7 +362,7 @@ fn what_must_not_exist_is_checked_also_if_it_is_deleted_again() {
             let mut txn = begin(&mut world, Locking::Optimistic, mode);
             txn.insert("n".into(), "1".into()).unwrap();
             txn.delete("n".into());
-            assert_eq!(commit(&mut world, &txn), Some(Ok(None)), "nothing is written");
+            assert_eq!(commit(&mut world, &txn), Some(Ok(None)), "the transaction must write nothing");
             txn.insert("b".into(), "1".into()).unwrap();
             assert!(txn.insert("b".into(), "1".into()).is_err());
             committed(&mut world, &txn);
@@ -373,7 +381,7 @@ fn a_reader_passes_a_transaction_that_lives_and_it_commits_later() {
     let started = world.now;
     let version = world.draw();
     assert_eq!(scan_at(&mut world, version), all("old"));
-    assert!(world.now - started < Duration::from_millis(100), "it did not wait");
+    assert!(world.now - started < Duration::from_millis(100), "the reader must not wait for the lock");
     let finished = loop {
         if let Some(finished) = world.step(&mut writer) {
             break finished;
@@ -434,7 +442,7 @@ fn key_text(bytes: &Bytes) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// Locks keys for a pessimistic transaction.
+/// Acquires pessimistic locks on `keys` and reads their values.
 fn lock_keys(world: &mut World, txn: &mut Transaction, keys: &[&'static str]) -> Result<(), Error> {
     let keys = keys.iter().map(|key| Bytes::from(*key));
     let Some(plan) = txn.lock_plan(keys, lock::Wish::Values) else { return Ok(()) };
@@ -446,7 +454,7 @@ fn lock_keys(world: &mut World, txn: &mut Transaction, keys: &[&'static str]) ->
     Ok(())
 }
 
-/// The world sees to it that the store's patience ends before the client's.
+/// The mock cluster asserts that the store's lock wait is shorter than the request timeout.
 #[test]
 fn who_is_impatient_still_hears_who_has_the_lock() {
     let mut world = world(KeyLayout::TxnV1, &["m"]);
@@ -466,7 +474,7 @@ fn pessimistic_locks_show_the_newest_value_and_keep_it() {
         assert_eq!(first.locked_value(&"a".into()), Some(Some("newer".into())));
         assert_eq!(first.locked_value(&"m".into()), None);
 
-        // Another one waits until its time is over, and does not get the keys.
+        // A second transaction waits for the lock and times out.
         let mut second = begin(&mut world, Locking::Pessimistic, mode);
         let error = lock_keys(&mut world, &mut second, &["a"]).unwrap_err();
         assert_eq!(error.code(), Code::KeyLocked, "{error}");
@@ -489,7 +497,7 @@ fn a_key_of_a_client_that_is_gone_is_taken_over() {
     let mut world = world(KeyLayout::TxnV1, &["m"]);
     let mut gone = begin(&mut world, Locking::Pessimistic, CommitMode::OnePhase);
     lock_keys(&mut world, &mut gone, &["a", "m"]).unwrap();
-    // Readers do not mind such locks.
+    // Pessimistic locks do not block readers.
     assert_eq!(scan(&mut world), all("old"));
     world.now += Duration::from_secs(25);
     for key in ["m", "a"] {
@@ -517,7 +525,7 @@ fn a_life_sign_keeps_locks_and_ends_with_them() {
     }
     let other = begin(&mut world, Locking::Pessimistic, CommitMode::OnePhase);
     let plan = other.lock_plan(["a".into()], lock::Wish::Nothing).unwrap();
-    // No life sign is given meanwhile.
+    // No heartbeats are sent during this wait, so it must be shorter than the extended TTL.
     let waited = world.drive(Lock::new(plan, limits::CLIENT_LOCK_TTL_PROLONGED / 3, 9)).unwrap();
     assert_eq!(waited.result.unwrap_err().code(), Code::KeyLocked);
     txn.put("a".into(), "1".into());
@@ -535,28 +543,29 @@ fn locks_that_failed_halfway_are_taken_back() {
     lock_keys(&mut world, &mut other, &["b"]).unwrap();
     assert!(lock_keys(&mut world, &mut other, &["a", "b", "z"]).is_err());
     let locks: Vec<Bytes> = world.versions.locks().into_iter().collect();
-    assert_eq!(locks, ["b", "z"], "what was locked before stays locked");
+    assert_eq!(locks, ["b", "z"], "locks held before the failed request must remain");
     let plan = other.lock_plan(["a".into()], lock::Wish::Absence).unwrap();
     let finished = world.drive(Lock::new(plan, TIMEOUT, 9)).unwrap();
     assert_eq!(finished.result, Err(Error::KeyExists { key: "a".into() }));
 }
 
-/// Something that a client does.
+/// A randomly generated client action or environment event.
 #[derive(Clone, Debug)]
 enum Action {
-    /// Begins, if it has no transaction; else one of these.
+    /// Advances the client's current operation by one step. The next four actions do the same, or
+    /// start their own operation if the client is idle.
     Step,
     Get(usize),
     Put(usize),
     Delete(usize),
     Commit,
-    /// Stops for ever; another client comes in its place.
+    /// The client crashes, and a new client replaces it.
     Vanish,
-    /// Time passes, in milliseconds.
+    /// Advances the clock by this many milliseconds.
     Sleep(u64),
-    /// Something goes wrong.
+    /// Injects a fault.
     Fault(Fault),
-    /// A store gives no timestamp to the next prewrite, or does.
+    /// Sets whether the next prewrite falls back to 2PC.
     FallBack(bool),
 }
 
@@ -585,7 +594,7 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// What a client is doing.
+/// A client's current operation.
 enum Doing {
     Nothing,
     Reading(Bytes, Running<Read>),
@@ -598,22 +607,22 @@ struct Client {
     doing: Doing,
 }
 
-/// What is known of a transaction that wrote.
+/// A transaction that attempted to commit.
 struct Record {
     txn: Transaction,
-    /// What its client was told, if it was.
+    /// The commit result, or `None` if the client crashed first.
     told: Option<Result<Option<TimeStamp>, Error>>,
 }
 
 #[derive(Default)]
 struct History {
     records: Vec<Record>,
-    /// As of when, of which key, what.
+    /// The timestamp, key and result of each read.
     reads: Vec<(TimeStamp, Bytes, Option<Bytes>)>,
     values: usize,
 }
 
-/// How a transaction of a client ended.
+/// Whether and how a client's transaction has ended.
 enum End {
     Not,
     GivenUp,
@@ -628,7 +637,8 @@ impl Client {
         Client { txn, doing: Doing::Nothing }
     }
 
-    /// Begins an action, or does a step of the one that is under way.
+    /// Starts `action` if the client is idle, and otherwise advances the current operation by one
+    /// step.
     fn act(&mut self, world: &mut World, action: Action, history: &mut History) -> End {
         match std::mem::replace(&mut self.doing, Doing::Nothing) {
             Doing::Nothing => match action {
@@ -663,7 +673,7 @@ impl Client {
             Doing::Reading(key, mut running) => match world.step(&mut running) {
                 None => self.doing = Doing::Reading(key, running),
                 Some(result) => {
-                    // It may not have got past a lock in time.
+                    // A read may time out on a lock, in which case nothing is recorded.
                     if let Ok(pairs) = result {
                         let value = pairs.into_iter().next().map(|pair| pair.value);
                         history.reads.push((self.txn.start_ts(), key, value));
@@ -685,7 +695,7 @@ impl Client {
                 None => self.doing = Doing::Committing(running),
                 Some(finished) => {
                     history.values += 1;
-                    // Nobody is obliged to do what is left to be done.
+                    // Cleanup is optional, so skip it half of the time.
                     if let Some(then) = finished.then.filter(|_| history.values.is_multiple_of(2)) {
                         let _ = world.command(then, TIMEOUT);
                     }
@@ -696,7 +706,7 @@ impl Client {
         End::Not
     }
 
-    /// Another client comes in its place.
+    /// Records the transaction's outcome and replaces the client with a new one.
     fn replace(&mut self, world: &mut World, who: usize, end: End, history: &mut History) {
         history.values += 1;
         let old = std::mem::replace(self, Client::new(world, who, history.values));
@@ -720,10 +730,10 @@ impl Client {
     }
 }
 
-/// Keys and what they are set to; `None`: they are removed.
+/// Written keys and their values. `None` is a delete.
 type Writes = Vec<(Bytes, Option<Bytes>)>;
 
-/// What a transaction wrote.
+/// Returns the writes of a transaction.
 fn writes(txn: &Transaction) -> Writes {
     let written = |mutation: command::Mutation| match mutation.op {
         command::Op::Put | command::Op::Insert => Some((mutation.key, Some(mutation.value))),
@@ -737,7 +747,7 @@ fn check(world: &mut World, history: History) {
     later(world);
     let last = world.draw();
     let found = scan_at(world, last);
-    // Locks that change nothing are in nobody's way, and stay.
+    // Locks that do not change a value do not block readers, so the scan leaves them in place.
     let mut commits: BTreeMap<TimeStamp, Writes> = BTreeMap::new();
     for Record { txn, told } in history.records {
         let fate = fate(world, &txn);
@@ -751,15 +761,16 @@ fn check(world: &mut World, history: History) {
         if let Some(at) = fate {
             for (commit_ts, others) in commits.range(TimeStamp(txn.start_ts().0 + 1)..at) {
                 let touched = |key: &Bytes| others.iter().any(|(other, _)| other == key);
-                // A pessimistic transaction has seen what was committed before it locked.
+                // A pessimistic transaction may overwrite commits made before it acquired its
+                // locks.
                 assert!(
                     txn.locking() == Locking::Pessimistic
                         || !writes(&txn).iter().any(|(key, _)| touched(key)),
-                    "{txn:?} overlaps the commit at {commit_ts}"
+                    "{txn:?} has a write conflict with the commit at {commit_ts}"
                 );
             }
             let other = commits.insert(at, writes(&txn));
-            // Two may commit at one timestamp if they have no key in common.
+            // Two transactions may share a commit timestamp only if their keys are disjoint.
             if let Some(other) = other {
                 let mine = writes(&txn);
                 assert!(mine.iter().all(|(key, _)| other.iter().all(|(theirs, _)| theirs != key)));
@@ -799,8 +810,9 @@ fn config() -> ProptestConfig {
 proptest! {
     #![proptest_config(config())]
 
-    /// Clients of both kinds run side by side, stop, lose answers, and meet each other's locks. At the end the map of
-    /// what was committed, by the timestamps that were told, explains every read.
+    /// Runs concurrent optimistic and pessimistic clients with crashes, lost responses and lock
+    /// conflicts. Every read must match a model built from the committed transactions and their
+    /// commit timestamps.
     #[test]
     fn what_clients_see_is_what_was_committed(actions in vec((0..4_usize, action()), 1..250)) {
         let mut world = World::new(KeyLayout::TxnV1, &["m"]);

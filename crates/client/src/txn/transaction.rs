@@ -1,9 +1,11 @@
-//! A transaction as its client has it: what it wrote and locked so far, and what follows from that.
+//! The client-side state of a transaction: its write buffer and its pessimistic locks.
 //!
-//! Writes stay here until the commit. Reads are those of a snapshot with these writes laid over it. A pessimistic
-//! transaction locks a key before it writes it; who drives it runs the plan and says how it ended.
+//! Writes are buffered until the commit. Reads overlay the buffer on a snapshot. A pessimistic
+//! transaction must lock a key before writing it. The driver runs the lock plan and reports the
+//! result with [`Transaction::on_locked`].
 //!
-//! A core: it asks nobody, and everything it says is for a machine of this module, or a command for a store.
+//! This module does no I/O. It only produces plans for the state machines and commands for the
+//! stores.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,37 +23,38 @@ use crate::{
     request::{Direction, Pair},
 };
 
-/// When keys are locked.
+/// The locking mode of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Locking {
-    /// At the commit. Whoever was first wins, the other one begins anew.
+    /// Keys are locked at commit. On a conflict the first committer wins, and the other transaction
+    /// must be retried.
     #[default]
     Optimistic,
-    /// When they are written, or read for update. Others wait.
+    /// Keys are locked when they are written or read for update. Other writers wait for the lock.
     Pessimistic,
 }
 
-/// What is to be done to a key.
+/// A buffered operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Entry {
     Put(Bytes),
     Insert(Bytes),
     Delete,
     Lock,
-    /// Inserted and deleted again.
+    /// The key was inserted and then deleted, so only the existence check remains.
     CheckNotExists,
 }
 
-/// What is known of a key before anybody is asked.
+/// The result of looking up a key in the write buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// Its value; `None`: it does not exist.
+    /// The transaction wrote the key. `None` means that it deleted the key.
     Known(Option<Bytes>),
-    /// The snapshot has it.
+    /// The key is not buffered. Run this command to read it from the snapshot.
     Ask(Command),
 }
 
-/// A transaction under way.
+/// The write buffer and locks of an active transaction.
 #[derive(Debug)]
 pub struct Transaction {
     start_ts: TimeStamp,
@@ -59,15 +62,16 @@ pub struct Transaction {
     mode: CommitMode,
     began: Duration,
     buffer: BTreeMap<Bytes, Entry>,
-    /// Pessimistic locks, with the value if it is known.
+    /// The pessimistically locked keys, each with its value if that was read.
     locked: BTreeMap<Bytes, Option<Option<Bytes>>>,
-    /// The first key that was locked.
+    /// The primary key, which is the first key that was pessimistically locked.
     primary: Option<Bytes>,
     for_update_ts: TimeStamp,
 }
 
 impl Transaction {
-    /// A transaction that sees what was committed at or before `start_ts`, which was drawn at `now`.
+    /// Creates a transaction that reads at `start_ts`. `now` is the time at which that timestamp
+    /// was fetched.
     pub fn new(
         start_ts: TimeStamp,
         locking: Locking,
@@ -86,17 +90,19 @@ impl Transaction {
         }
     }
 
-    /// What it sees was committed at or before this; it is its name as well.
+    /// Returns the start timestamp, which identifies the transaction. Reads see the data committed
+    /// at or before it.
     pub fn start_ts(&self) -> TimeStamp {
         self.start_ts
     }
 
-    /// When it locks.
+    /// Returns the locking mode.
     pub fn locking(&self) -> Locking {
         self.locking
     }
 
-    /// The value of a key that it wrote itself. `None`: it did not write it.
+    /// Returns the buffered value of `key`, `Some(None)` for a buffered delete, or `None` if the
+    /// key was not written.
     fn written(&self, key: &Bytes) -> Option<Option<Bytes>> {
         match self.buffer.get(key)? {
             Entry::Put(value) | Entry::Insert(value) => Some(Some(value.clone())),
@@ -105,7 +111,7 @@ impl Transaction {
         }
     }
 
-    /// The value of a key.
+    /// Returns the buffered value of `key`, or the command that reads it from the snapshot.
     pub fn get(&self, key: &Bytes) -> Lookup {
         match self.written(key) {
             Some(value) => Lookup::Known(value),
@@ -113,7 +119,8 @@ impl Transaction {
         }
     }
 
-    /// The values of keys: those that are known, and what to ask for the others.
+    /// Returns the buffered pairs for `keys`, and a command that reads the other keys, if there are
+    /// any.
     pub fn batch_get(&self, keys: &[Bytes]) -> (Vec<Pair>, Option<Command>) {
         let (mut known, mut unknown) = (Vec::new(), Vec::new());
         for key in keys {
@@ -130,8 +137,8 @@ impl Transaction {
         (known, ask)
     }
 
-    /// What to ask for a scan; the answer belongs into [`Transaction::lay_over`]. As many pairs more as may be hidden
-    /// by deletions.
+    /// Returns the command that scans the snapshot. Pass its result to [`Transaction::merge_scan`].
+    /// The limit is raised by the number of buffered deletes in the range, which may hide pairs.
     pub fn scan(
         &self,
         range: &KeyRange,
@@ -150,7 +157,8 @@ impl Transaction {
         }
     }
 
-    /// What a scan finds: `pairs` of the snapshot, as [`Transaction::scan`] asked for them, under what was written.
+    /// Overlays the write buffer on `pairs`, the result of the command from [`Transaction::scan`],
+    /// and applies `limit`.
     pub fn lay_over(
         &self,
         pairs: Vec<Pair>,
@@ -186,21 +194,21 @@ impl Transaction {
             .take_while(|(key, _)| range.end.is_empty() || **key < range.end)
     }
 
-    /// Sets a key. A pessimistic transaction has locked it.
+    /// Buffers a put. A pessimistic transaction must have locked the key.
     pub fn put(&mut self, key: Bytes, value: Bytes) {
         let entry = match self.buffer.get(&key) {
-            // It still must not have existed.
+            // Keep the existence check of the earlier insert.
             Some(Entry::Insert(_) | Entry::CheckNotExists) => Entry::Insert(value),
             _ => Entry::Put(value),
         };
         self.buffer.insert(key, entry);
     }
 
-    /// Sets a key that must not exist: an optimistic transaction hears at the commit if it does. A pessimistic one has
-    /// locked the key, and seen that it does not.
+    /// Buffers an insert. An optimistic transaction checks at commit that the key does not exist. A
+    /// pessimistic transaction must have locked the key and checked this already.
     ///
     /// # Errors
-    /// It wrote the key before.
+    /// Returns [`Error::KeyExists`] if this transaction has already written a value to the key.
     pub fn insert(&mut self, key: Bytes, value: Bytes) -> Result<()> {
         let entry = match self.buffer.get(&key) {
             Some(Entry::Put(_) | Entry::Insert(_)) => return Err(Error::KeyExists { key }),
@@ -213,7 +221,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Removes a key. A pessimistic transaction has locked it.
+    /// Buffers a delete. A pessimistic transaction must have locked the key.
     pub fn delete(&mut self, key: Bytes) {
         let entry = match self.buffer.get(&key) {
             Some(Entry::Insert(_) | Entry::CheckNotExists) => Entry::CheckNotExists,
@@ -222,19 +230,22 @@ impl Transaction {
         self.buffer.insert(key, entry);
     }
 
-    /// Says that keys must not be changed by others until the commit. A pessimistic transaction locks them instead.
+    /// Buffers lock mutations, so that the commit fails if another transaction writes one of
+    /// `keys`. A pessimistic transaction acquires pessimistic locks instead.
     pub fn touch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
         for key in keys {
             self.buffer.entry(key).or_insert(Entry::Lock);
         }
     }
 
-    /// The value of a key that is locked, or was written; `None`: it has to be locked first, asking for values.
+    /// Returns the value of a key that was written, or locked and read. `None` means that the key
+    /// must first be locked with [`LockIntent::Values`].
     pub fn locked_value(&self, key: &Bytes) -> Option<Option<Bytes>> {
         self.written(key).or_else(|| self.locked.get(key)?.clone())
     }
 
-    /// How to lock `keys` for a pessimistic transaction; `None`: they are locked, and all that is asked is known.
+    /// Returns the plan for pessimistically locking `keys`, or `None` if they are all locked and
+    /// any requested values are known.
     pub fn lock_plan(
         &self,
         keys: impl IntoIterator<Item = Bytes>,
@@ -261,7 +272,7 @@ impl Transaction {
         })
     }
 
-    /// The keys of a plan are locked.
+    /// Records that the keys of `plan` have been locked.
     pub fn on_locked(&mut self, plan: lock::Plan, locked: Locked) {
         self.primary.get_or_insert(plan.primary);
         self.for_update_ts = self.for_update_ts.max(locked.for_update_ts);
@@ -276,14 +287,15 @@ impl Transaction {
         }
     }
 
-    /// The life sign that it needs from its first lock on; `None`: it has none.
+    /// Returns the heartbeat that must run while the transaction holds pessimistic locks, or `None`
+    /// if it holds none.
     pub fn heart_beat(&self) -> Option<HeartBeat> {
         let primary = self.primary.clone()?;
         let ttl = limits::CLIENT_LOCK_TTL_PROLONGED;
         Some(HeartBeat::new(primary, self.start_ts, self.began, ttl))
     }
 
-    /// How to commit it.
+    /// Returns the plan for committing the transaction.
     pub fn commit_plan(&self) -> commit::Plan {
         let mut mutations = Vec::with_capacity(self.buffer.len());
         for (key, entry) in &self.buffer {
@@ -320,7 +332,8 @@ impl Transaction {
         }
     }
 
-    /// How to take its locks back; `None`: it has none.
+    /// Returns the command that releases the transaction's pessimistic locks, or `None` if it holds
+    /// none.
     pub fn rollback(&self) -> Option<Command> {
         let keys: Vec<Bytes> = self.locked.keys().cloned().collect();
         let (start_ts, for_update_ts) = (self.start_ts, TimeStamp::MAX);

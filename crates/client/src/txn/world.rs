@@ -1,5 +1,5 @@
-//! The world of calls with transactions in it: the stores run the real commands over the memory engine, so that what
-//! is tested against is what is shipped. One store's worth of data, whatever the regions are.
+//! Transaction support for the mock cluster. The stores run the real `txn` commands on the
+//! in-memory engine, so tests exercise the production logic. All regions share one engine.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,19 +13,19 @@ use super::{
 };
 use crate::{Answer, Error, call::world::World, request::Request};
 
-/// Versions, locks, and the cluster's clock.
+/// The MVCC data and locks of the mock cluster, and the state of its TSO.
 #[derive(Default)]
 pub(crate) struct Versions {
     engine: MemoryEngine,
     memory: txn::Concurrency,
     last_ts: TimeStamp,
-    /// Below it versions are gone.
+    /// The GC safe point. Reads below it are rejected.
     safe_point: TimeStamp,
-    /// Prewrites are to fall back to two phases, as if nobody could be given a timestamp. Taken one by one.
+    /// Whether each upcoming prewrite must fall back to 2PC. Every prewrite consumes one entry.
     pub(crate) fall_back: std::collections::VecDeque<bool>,
 }
 
-/// What a command touches, in request keys.
+/// The request keys or range that a command accesses.
 pub(crate) struct Touched {
     pub(crate) keys: Vec<Bytes>,
     pub(crate) range: Option<KeyRange>,
@@ -53,7 +53,7 @@ pub(crate) fn command_range(command: &Command) -> Touched {
 }
 
 impl Versions {
-    /// Runs one command as a store does.
+    /// Executes one command as a store would.
     pub(crate) fn run(&mut self, command: Command) -> Answered {
         match command {
             Command::Get { key, at } => {
@@ -69,11 +69,12 @@ impl Versions {
             Command::Prewrite(prewrite) => {
                 let falls_back = self.fall_back.pop_front().unwrap_or_default();
                 let answer = self.execute(&txn::commands::Prewrite {
-                    // No timestamp can be given that is allowed.
+                    // No commit timestamp can satisfy a `max_commit_ts` of 1, which forces the
+                    // fallback. Zero means no limit.
                     max_commit_ts: TimeStamp(u64::from(falls_back)),
                     ..direct::prewrite(prewrite)
                 });
-                let answer = answer.expect("its errors are in the answer");
+                let answer = answer.expect("prewrite must report key errors in its result");
                 self.memory.release(&answer.memory_locks);
                 direct::prewritten(answer)
             }
@@ -150,7 +151,7 @@ impl Versions {
             match change {
                 Modify::Put { cf, key, value } => batch.put(cf, key, value),
                 Modify::Delete { cf, key } => batch.delete(cf, key),
-                Modify::DeleteRange { .. } => panic!("no command removes ranges"),
+                Modify::DeleteRange { .. } => panic!("transaction commands must not delete ranges"),
             }
         }
         self.engine.write(batch).unwrap();
@@ -161,10 +162,10 @@ impl Versions {
         direct::key_error(txn::KeyError::BelowSafePoint { ts, safe_point: self.safe_point })
     }
 
-    /// Removes what nobody needs who reads at or above `safe_point`.
+    /// Runs GC on `keys` and advances the safe point.
     pub(crate) fn collect(&mut self, keys: Vec<Bytes>, safe_point: TimeStamp) {
         let gc = txn::commands::Gc { keys, safe_point, limit: usize::MAX };
-        assert_eq!(self.execute(&gc), Ok(Vec::new()), "keys that were not finished");
+        assert_eq!(self.execute(&gc), Ok(Vec::new()), "GC must finish all keys");
         self.safe_point = safe_point;
     }
 
@@ -179,7 +180,7 @@ impl Versions {
         }
     }
 
-    /// The keys that are locked.
+    /// Returns the keys that are currently locked.
     pub(crate) fn locks(&self) -> BTreeSet<Bytes> {
         let mut iter = self.snapshot().iter(Cf::Lock.into(), &KeyRange::all()).unwrap();
         let mut locks = BTreeSet::new();
@@ -196,7 +197,7 @@ fn done() -> Answered {
     Answered::ok(Reply::Done)
 }
 
-/// A machine between two steps.
+/// A running state machine and its next input.
 pub(crate) struct Running<M> {
     machine: M,
     next: Input,
@@ -209,14 +210,14 @@ impl<M> Running<M> {
 }
 
 impl World {
-    /// A timestamp, later than all before.
+    /// Allocates a timestamp greater than all previous ones.
     pub(crate) fn draw(&mut self) -> TimeStamp {
         let now = TimeStamp::compose(u64::try_from(self.now.as_millis()).unwrap(), 0);
         self.versions.last_ts = TimeStamp(self.versions.last_ts.0 + 1).max(now);
         self.versions.last_ts
     }
 
-    /// Carries out a command over all regions.
+    /// Executes a command across all affected regions.
     pub(crate) fn command(
         &mut self,
         command: Command,
@@ -225,11 +226,12 @@ impl World {
         self.options.timeout = timeout;
         match self.run(Request::Txn(command))? {
             Answer::Txn(answered) => Ok(*answered),
-            other => panic!("{other:?}"),
+            other => panic!("expected a transactional response, got {other:?}"),
         }
     }
 
-    /// One step, and what it asks for; the result if it was the last.
+    /// Runs one step of a state machine and executes its output. Returns the result if the state
+    /// machine has finished.
     pub(crate) fn step<M: Machine>(&mut self, running: &mut Running<M>) -> Option<M::Result> {
         let input = std::mem::replace(&mut running.next, Input::Timer);
         running.next = match running.machine.step(self.now, input) {
@@ -244,7 +246,7 @@ impl World {
         None
     }
 
-    /// Drives a machine to its end; `None`: the client stopped before.
+    /// Drives a state machine to completion. Returns `None` if the client crashes first.
     pub(crate) fn drive<M: Machine>(&mut self, machine: M) -> Option<M::Result> {
         let mut running = Running::new(machine);
         for _ in 0..100_000 {
@@ -255,6 +257,6 @@ impl World {
                 return (!self.is_crashed).then_some(result);
             }
         }
-        panic!("a machine goes on for ever");
+        panic!("state machine did not finish within 100000 steps");
     }
 }

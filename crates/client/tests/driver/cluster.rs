@@ -1,5 +1,5 @@
-//! A scheduler and stores in a few lines, as real gRPC servers on ports of their own. Each runs on its own runtime, so
-//! that killing one cuts its connections as a killed process would.
+//! Mock schedulers and stores, served over real gRPC on ephemeral ports. Each server has its own
+//! runtime, so killing one closes its connections as if its process had died.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,8 +17,8 @@ use proto::{
     pdpb::pd_server::{Pd, PdServer},
     tikvpb::{
         BatchCommandsResponse,
-        batch_commands_request::request::Cmd as Asked,
-        batch_commands_response::{Response as CommandResponse, response::Cmd as Replied},
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::{Response as CommandResponse, response::Cmd as ResponseCmd},
         tikv_server::{Tikv, TikvServer},
     },
 };
@@ -33,12 +33,13 @@ use types::{ApiMode, Bytes, KeyMode};
 
 pub(crate) const CLUSTER_ID: u64 = 77;
 
-/// An address at which nobody listens: port 1 is privileged and unused.
+/// Returns an address that refuses connections. Port 1 is privileged and unused.
 pub(crate) fn nobody() -> String {
     "127.0.0.1:1".to_owned()
 }
 
-/// An address at which dialling takes for ever, as that of a machine that is off: the queue of its listener is full.
+/// Returns an address at which connection attempts hang, as if the host were down. This works by
+/// filling a listener's backlog.
 pub(crate) async fn off() -> (String, (TcpListener, Vec<TcpStream>)) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -51,14 +52,14 @@ pub(crate) async fn off() -> (String, (TcpListener, Vec<TcpStream>)) {
     (address.to_string(), (listener, queue))
 }
 
-/// What happens to the next request to a store.
+/// A fault to inject into the next store request.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// It is executed, and the answer is this.
+    /// The request is executed, but the store returns this error status.
     AfterWork(Status),
-    /// It is refused with this text.
+    /// The request is rejected with this error string.
     Text(String),
-    /// There is no answer, ever.
+    /// The store never responds.
     Silence,
 }
 
@@ -67,12 +68,12 @@ struct World {
     regions: Vec<(metapb::Region, u64)>,
     stores: BTreeMap<u64, String>,
     schedulers: Vec<String>,
-    /// By column family and request key: value and seconds to live.
+    /// The value and TTL in seconds of each key, by column family and request key.
     data: BTreeMap<(String, Bytes), (Bytes, u64)>,
     state: Option<(ApiMode, KeyMode)>,
     faults: VecDeque<Fault>,
     requests: BTreeMap<u64, u64>,
-    /// Messages of commands.
+    /// The number of `BatchCommands` messages received.
     messages: u64,
     last_context: pb::Context,
     last_timestamp: i64,
@@ -89,14 +90,14 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// One region over everything, led by store 1.
+    /// Starts the servers, with a single region that covers all keys and is led by store 1.
     pub(crate) fn start(schedulers: usize, stores: u64) -> Cluster {
         let world = Shared::default();
         let timestamp_requests = Arc::new(AtomicU64::new(0));
         let listen = || {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-            listener.set_nonblocking(true).expect("sockets can be non-blocking");
-            let address = listener.local_addr().expect("a bound listener has an address");
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
+            listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
+            let address = listener.local_addr().expect("failed to get the listener's address");
             (listener, address)
         };
         let mut running = Vec::new();
@@ -138,13 +139,13 @@ impl Cluster {
         self.world().schedulers.clone()
     }
 
-    /// Splits the last region; `store` leads the right half.
+    /// Splits the last region at `at`, and makes `store` the leader of the right half.
     pub(crate) fn split(&self, at: &'static str, store: u64) {
         let mut world = self.world();
         let id = world.regions.len() as u64 + 1;
-        let (left, _) = world.regions.last_mut().expect("there is a region");
+        let (left, _) = world.regions.last_mut().expect("cluster must have a region");
         left.end_key = at.into();
-        let epoch = left.region_epoch.as_mut().expect("regions have an epoch");
+        let epoch = left.region_epoch.as_mut().expect("region must have an epoch");
         epoch.version += 1;
         let mut right = left.clone();
         (right.id, right.start_key, right.end_key) = (id, at.into(), Bytes::new());
@@ -158,7 +159,7 @@ impl Cluster {
             .regions
             .iter()
             .position(|(region, _)| contains(region, key.as_bytes()))
-            .expect("a region");
+            .expect("a region must contain the key");
         world.regions[at].1 = store;
     }
 
@@ -178,7 +179,7 @@ impl Cluster {
         self.world().requests.get(&store).copied().unwrap_or(0)
     }
 
-    /// How many messages of commands there were, to all stores.
+    /// Returns the number of `BatchCommands` messages received by all stores.
     pub(crate) fn messages(&self) -> u64 {
         self.world().messages
     }
@@ -187,7 +188,7 @@ impl Cluster {
         self.world().data.keys().map(|(_, key)| key.clone()).collect()
     }
 
-    /// API version and keyspace of the last request.
+    /// Returns the API version and keyspace id of the last store request.
     pub(crate) fn last_context(&self) -> (i32, Option<u32>) {
         let context = self.world().last_context.clone();
         let keyspace = match context.keyspace {
@@ -226,11 +227,11 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns when the port is closed and every connection is cut.
+/// Shuts down a server's runtime, and waits until its port and connections are closed.
 async fn kill(runtime: Option<Runtime>) {
     tokio::task::spawn_blocking(move || drop(runtime))
         .await
-        .expect("dropping a runtime does not panic");
+        .expect("runtime shutdown panicked");
 }
 
 fn serve(listener: std::net::TcpListener, router: tonic::transport::server::Router) -> Runtime {
@@ -238,13 +239,13 @@ fn serve(listener: std::net::TcpListener, router: tonic::transport::server::Rout
         .worker_threads(1)
         .enable_all()
         .build()
-        .expect("threads");
+        .expect("failed to build the runtime");
     runtime.spawn(async move {
-        let listener = TcpListener::from_std(listener).expect("a listening socket");
+        let listener = TcpListener::from_std(listener).expect("failed to register the listener with tokio");
         router
             .serve_with_incoming(TcpListenerStream::new(listener))
             .await
-            .expect("serves until it is killed");
+            .expect("mock server failed");
     });
     runtime
 }
@@ -411,7 +412,7 @@ impl Pd for Scheduler {
                 pdpb::Timestamp { physical: 1000, logical: world.last_timestamp, suffix_bits: 0 };
             Ok(pdpb::TsoResponse { header: None, count: request.count, timestamp: Some(timestamp) })
         });
-        // Ends when the test drops the sender.
+        // The stream ends when the test drops the sender.
         let until = async move { while broken.changed().await.is_ok() {} };
         Ok(Response::new(Box::pin(futures_util::StreamExt::take_until(answers, Box::pin(until)))))
     }
@@ -423,7 +424,7 @@ impl Placement for Scheduler {
         _: Request<internal::GetClusterStateRequest>,
     ) -> Answered<internal::GetClusterStateResponse> {
         let Some((api_mode, key_mode)) = self.world.lock().unwrap().state else {
-            return Err(Status::unimplemented("a PD"));
+            return Err(Status::unimplemented("PD does not implement GetClusterState"));
         };
         let api_mode = match api_mode {
             ApiMode::V1 => internal::ApiMode::V1,
@@ -449,7 +450,7 @@ struct Store {
     world: Shared,
 }
 
-/// What became of a request before it was executed.
+/// The result of validating a request and applying any injected fault.
 enum Admitted<'a> {
     Work(MutexGuard<'a, World>, Option<Status>),
     Region(Box<errorpb::Error>),
@@ -457,7 +458,8 @@ enum Admitted<'a> {
 }
 
 impl Store {
-    /// Checks what a store checks. The guard never lives over an await.
+    /// Validates the request context as a real store would. The returned guard must not be held
+    /// across an await.
     fn admit(&self, context: Option<&pb::Context>) -> Result<Admitted<'_>, Status> {
         let mut world = self.world.lock().unwrap();
         *world.requests.entry(self.id).or_default() += 1;
@@ -498,13 +500,14 @@ impl Store {
             None => Admitted::Work(world, None),
             Some(Fault::AfterWork(status)) => Admitted::Work(world, Some(status)),
             Some(Fault::Text(text)) => Admitted::Text(text),
-            Some(Fault::Silence) => return Err(Status::cancelled("silence")),
+            Some(Fault::Silence) => return Err(Status::cancelled("injected hang")),
         })
     }
 }
 
-/// The body of a method: admission, then `$work` with the world.
-macro_rules! answer {
+/// Implements an RPC handler: validates the request, then evaluates `$work` with the shared state
+/// locked.
+macro_rules! handle {
     ($self:ident, $request:ident, $response:ident { $($text:ident)? }, |$world:ident| $work:expr) => {{
         let $request = $request.into_inner();
         let admitted = match $self.admit($request.context.as_ref()) {
@@ -544,33 +547,33 @@ fn pair(key: &Bytes, value: &Bytes) -> pb::KvPair {
 }
 
 impl Store {
-    /// The answer to one command of a message; a status where a call of its own would have one.
-    async fn command(&self, command: Option<Asked>) -> Result<Option<Replied>, Status> {
+    /// Executes one batched command. Returns an error status where the unary RPC would.
+    async fn command(&self, command: Option<RequestCmd>) -> Result<Option<ResponseCmd>, Status> {
         macro_rules! call {
             ($name:ident, $method:ident, $request:expr) => {
-                Some(Replied::$name(self.$method(Request::new($request)).await?.into_inner()))
+                Some(ResponseCmd::$name(self.$method(Request::new($request)).await?.into_inner()))
             };
         }
         Ok(match command {
-            Some(Asked::RawGet(request)) => call!(RawGet, raw_get, request),
-            Some(Asked::RawBatchGet(request)) => call!(RawBatchGet, raw_batch_get, request),
-            Some(Asked::RawPut(request)) => call!(RawPut, raw_put, request),
-            Some(Asked::RawBatchPut(request)) => call!(RawBatchPut, raw_batch_put, request),
-            Some(Asked::RawDelete(request)) => call!(RawDelete, raw_delete, request),
-            Some(Asked::RawBatchDelete(request)) => {
+            Some(RequestCmd::RawGet(request)) => call!(RawGet, raw_get, request),
+            Some(RequestCmd::RawBatchGet(request)) => call!(RawBatchGet, raw_batch_get, request),
+            Some(RequestCmd::RawPut(request)) => call!(RawPut, raw_put, request),
+            Some(RequestCmd::RawBatchPut(request)) => call!(RawBatchPut, raw_batch_put, request),
+            Some(RequestCmd::RawDelete(request)) => call!(RawDelete, raw_delete, request),
+            Some(RequestCmd::RawBatchDelete(request)) => {
                 call!(RawBatchDelete, raw_batch_delete, request)
             }
-            Some(Asked::RawDeleteRange(request)) => {
+            Some(RequestCmd::RawDeleteRange(request)) => {
                 call!(RawDeleteRange, raw_delete_range, request)
             }
-            Some(Asked::RawScan(request)) => call!(RawScan, raw_scan, request),
+            Some(RequestCmd::RawScan(request)) => call!(RawScan, raw_scan, request),
             _ => None,
         })
     }
 }
 
 impl Tikv for Store {
-    /// Answers one command after the other, each with a message of its own.
+    /// Executes the commands in order, and sends each response in its own message.
     async fn batch_commands(
         &self,
         request: Request<tonic::Streaming<proto::Batch>>,
@@ -600,7 +603,7 @@ impl Tikv for Store {
     }
 
     async fn raw_get(&self, request: Request<pb::RawGetRequest>) -> Answered<pb::RawGetResponse> {
-        answer!(self, request, RawGetResponse { error }, |world| {
+        handle!(self, request, RawGetResponse { error }, |world| {
             match world.data.get(&(request.cf.clone(), request.key.clone())) {
                 Some((value, _)) => {
                     pb::RawGetResponse { value: value.clone(), ..Default::default() }
@@ -614,7 +617,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawBatchGetRequest>,
     ) -> Answered<pb::RawBatchGetResponse> {
-        answer!(self, request, RawBatchGetResponse {}, |world| {
+        handle!(self, request, RawBatchGetResponse {}, |world| {
             let found = |key: &Bytes| {
                 Some(pair(key, &world.data.get(&(request.cf.clone(), key.clone()))?.0))
             };
@@ -626,7 +629,7 @@ impl Tikv for Store {
     }
 
     async fn raw_put(&self, request: Request<pb::RawPutRequest>) -> Answered<pb::RawPutResponse> {
-        answer!(self, request, RawPutResponse { error }, |world| {
+        handle!(self, request, RawPutResponse { error }, |world| {
             world.data.insert((request.cf, request.key), (request.value, request.ttl));
             pb::RawPutResponse::default()
         })
@@ -636,7 +639,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawBatchPutRequest>,
     ) -> Answered<pb::RawBatchPutResponse> {
-        answer!(self, request, RawBatchPutResponse { error }, |world| {
+        handle!(self, request, RawBatchPutResponse { error }, |world| {
             let ttl = request.ttls.first().copied().unwrap_or(0);
             let entries = request
                 .pairs
@@ -651,7 +654,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawDeleteRequest>,
     ) -> Answered<pb::RawDeleteResponse> {
-        answer!(self, request, RawDeleteResponse { error }, |world| {
+        handle!(self, request, RawDeleteResponse { error }, |world| {
             world.data.remove(&(request.cf, request.key));
             pb::RawDeleteResponse::default()
         })
@@ -661,7 +664,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawBatchDeleteRequest>,
     ) -> Answered<pb::RawBatchDeleteResponse> {
-        answer!(self, request, RawBatchDeleteResponse { error }, |world| {
+        handle!(self, request, RawBatchDeleteResponse { error }, |world| {
             for key in request.keys {
                 world.data.remove(&(request.cf.clone(), key));
             }
@@ -673,7 +676,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawDeleteRangeRequest>,
     ) -> Answered<pb::RawDeleteRangeResponse> {
-        answer!(self, request, RawDeleteRangeResponse { error }, |world| {
+        handle!(self, request, RawDeleteRangeResponse { error }, |world| {
             let inside = |key: &Bytes| {
                 request.start_key <= *key && (request.end_key.is_empty() || *key < request.end_key)
             };
@@ -686,7 +689,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawScanRequest>,
     ) -> Answered<pb::RawScanResponse> {
-        answer!(self, request, RawScanResponse {}, |world| {
+        handle!(self, request, RawScanResponse {}, |world| {
             let (low, high) = match request.reverse {
                 false => (request.start_key, request.end_key),
                 true => (request.end_key, request.start_key),
@@ -713,7 +716,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawGetKeyTtlRequest>,
     ) -> Answered<pb::RawGetKeyTtlResponse> {
-        answer!(self, request, RawGetKeyTtlResponse { error }, |world| {
+        handle!(self, request, RawGetKeyTtlResponse { error }, |world| {
             match world.data.get(&(request.cf, request.key)) {
                 Some((_, ttl)) => pb::RawGetKeyTtlResponse { ttl: *ttl, ..Default::default() },
                 None => pb::RawGetKeyTtlResponse { not_found: true, ..Default::default() },
@@ -725,7 +728,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawCasRequest>,
     ) -> Answered<pb::RawCasResponse> {
-        answer!(self, request, RawCasResponse { error }, |world| {
+        handle!(self, request, RawCasResponse { error }, |world| {
             let at = (request.cf, request.key);
             let previous = world.data.get(&at).map(|(value, _)| value.clone());
             let expected = (!request.previous_not_exist).then_some(request.previous_value);
@@ -748,7 +751,7 @@ impl Tikv for Store {
         &self,
         request: Request<pb::RawChecksumRequest>,
     ) -> Answered<pb::RawChecksumResponse> {
-        answer!(self, request, RawChecksumResponse { error }, |world| {
+        handle!(self, request, RawChecksumResponse { error }, |world| {
             let range = request.ranges[0].clone();
             let inside = |key: &Bytes| {
                 range.start_key <= *key && (range.end_key.is_empty() || *key < range.end_key)

@@ -1,7 +1,7 @@
-//! The gRPC driver against small servers of its own: what travels, what a failure of the network means, and that the
-//! client finds its way around dead schedulers and stores.
+//! Tests of the gRPC driver against mock gRPC servers. They cover request encoding, the handling of
+//! network failures, and failover from dead schedulers and stores.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests may panic")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod cluster;
 
@@ -20,7 +20,7 @@ fn options() -> Options {
     Options { seed: Some(7), ..Options::default() }
 }
 
-/// Gives up early, for tests of failures that stay.
+/// Returns options with short timeouts, for tests of persistent failures.
 fn impatient() -> Options {
     let call = CallOptions {
         timeout: Duration::from_millis(300),
@@ -54,7 +54,7 @@ async fn every_operation(options: Options) {
     raw.put("a", "1").await.unwrap();
     raw.put("z", "").await.unwrap();
     assert_eq!(raw.get("a").await, Ok(Some("1".into())));
-    assert_eq!(raw.get("z").await, Ok(Some(Bytes::new())), "an empty value is a value");
+    assert_eq!(raw.get("z").await, Ok(Some(Bytes::new())), "an empty value must differ from a missing key");
     assert_eq!(raw.get("b").await, Ok(None));
 
     raw.batch_put(["b", "n", "o"].map(|key| Pair::new(key, key)), None).await.unwrap();
@@ -89,7 +89,7 @@ async fn every_operation(options: Options) {
     assert_eq!(keys(&raw.scan(KeyRange::all(), 100).await.unwrap()), ["o", "t"]);
 
     raw.clone().with_cf(Cf::Lock).put("k", "v").await.unwrap();
-    assert_eq!(raw.get("k").await, Ok(None), "column families are apart");
+    assert_eq!(raw.get("k").await, Ok(None), "column families must be isolated");
     assert!(cluster.requests_to(1) > 0 && cluster.requests_to(2) > 0);
 }
 
@@ -104,7 +104,8 @@ async fn the_api_mode_comes_from_the_cluster() {
     assert_eq!(keys(&client.raw().scan(KeyRange::all(), 10).await.unwrap()), ["a"]);
     assert_eq!(cluster.last_context(), (2, Some(0)));
 
-    // A PD does not know the question; its stores are v1 unless the user says otherwise.
+    // PD does not implement `GetClusterState`, so the client assumes v1 unless the API mode is
+    // configured.
     cluster.set_state(None);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     assert_eq!(client.layout(), KeyLayout::RawV1);
@@ -119,7 +120,7 @@ async fn the_api_mode_comes_from_the_cluster() {
 async fn large_values_travel() {
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
-    // Above the 4 MiB that gRPC libraries take by default.
+    // The value exceeds gRPC's default message limit of 4 MiB.
     let value = Bytes::from(vec![b'x'; 6 << 20]);
     client.raw().put("large", value.clone()).await.unwrap();
     assert_eq!(client.raw().get("large").await, Ok(Some(value)));
@@ -130,24 +131,24 @@ async fn a_write_without_an_answer_is_undetermined_only_if_it_may_not_happen_twi
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     let raw = client.raw();
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("the connection broke")));
+    cluster.fail_next(Fault::AfterWork(Status::unavailable("connection reset")));
     raw.put("a", "1").await.unwrap();
 
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("the connection broke")));
+    cluster.fail_next(Fault::AfterWork(Status::unavailable("connection reset")));
     let error = raw.compare_and_swap("b", None, Some("1".into()), None).await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (Kind::Undetermined, Code::Undetermined));
     assert_eq!(raw.get("b").await, Ok(Some("1".into())));
 
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("the connection broke")));
+    cluster.fail_next(Fault::AfterWork(Status::unavailable("connection reset")));
     let strict = raw.clone().with_ambiguous_writes(AmbiguousWrites::Report);
     assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
 
-    // What a store of ours says when it does not know is believed for puts, too.
+    // An explicit undetermined error from the store is not retried, even for a put.
     cluster.fail_next(Fault::AfterWork(Status::unavailable(
         "leadership was lost [TK5009]; try: read the key",
     )));
     let error = raw.put("a", "3").await.unwrap_err();
-    assert_eq!(error.to_string(), "the outcome of put a is not known: leadership was lost");
+    assert_eq!(error.to_string(), "the outcome of put a is undetermined: leadership was lost");
 }
 
 #[tokio::test]
@@ -162,7 +163,8 @@ async fn requests_at_once_share_messages_and_a_broken_stream_is_opened_again() {
         });
         futures_util::future::join_all(puts).await
     };
-    // The first put finds the region; from then on nothing but the stream decides when a command leaves.
+    // The first put caches the route, so that only the stream determines how later commands are
+    // batched.
     client.raw().put("0", "v").await.unwrap();
     let before = cluster.messages();
     assert!(put_many().await.iter().all(Result::is_ok));
@@ -170,7 +172,8 @@ async fn requests_at_once_share_messages_and_a_broken_stream_is_opened_again() {
     let messages = cluster.messages() - before;
     assert!(messages < 20, "{messages} messages for 500 puts");
 
-    // What was under way on it is sent again where that does no harm, and reported where it may.
+    // Commands in flight on a broken stream are retried by default, and reported as undetermined in
+    // `Report` mode.
     cluster.fail_next(Fault::AfterWork(Status::unavailable("the stream broke")));
     assert!(put_many().await.iter().all(Result::is_ok));
     cluster.fail_next(Fault::AfterWork(Status::unavailable("the stream broke")));
@@ -206,11 +209,11 @@ async fn a_store_that_is_not_there_is_named() {
     assert_eq!(
         (error.kind(), error.code()),
         (Kind::Unavailable, Code::StoreUnreachable),
-        "it never left this machine"
+        "a request that was never sent must fail definitely"
     );
     let text = error.to_string();
     assert!(
-        text.contains(&format!("first: store 1 at {} did not answer: refused", cluster::nobody())),
+        text.contains(&format!("first error: store 1 at {} is unreachable: connection refused", cluster::nobody())),
         "{text}"
     );
 }
@@ -222,14 +225,15 @@ async fn a_silent_store_is_left_after_its_time() {
     let client = Client::connect(cluster.endpoints(), Options { call, ..options() }).await.unwrap();
     client.raw().put("a", "1").await.unwrap();
     cluster.fail_next(Fault::Silence);
-    assert_eq!(client.raw().get("a").await, Ok(Some("1".into())), "the second attempt");
+    assert_eq!(client.raw().get("a").await, Ok(Some("1".into())), "the retry must succeed");
     cluster.fail_next(Fault::Silence);
     let error = client.raw().compare_and_swap("a", None, None, None).await.unwrap_err();
     assert_eq!(error.code(), Code::Undetermined);
     assert!(error.to_string().contains("timed out after 500ms"), "{error}");
 }
 
-/// Puts while the leader's machine vanishes: store 2 leads as soon as somebody asks there.
+/// Runs a put while the leader's host is unresponsive. Store 2 becomes leader after it receives its
+/// first request.
 async fn put_without_leader(leader: String, options: Options) {
     let cluster = Cluster::start(1, 2);
     cluster.move_store(1, leader);
@@ -280,7 +284,8 @@ async fn one_scheduler_that_answers_is_enough() {
     let given = Client::connect([&endpoints[1]], options()).await.unwrap();
     cluster.kill_scheduler(0).await;
     for client in [client, given] {
-        // The second knows the other member only from the first one's answer.
+        // The second client was given one endpoint, and must have discovered the other member
+        // through `GetMembers`.
         assert_eq!(client.members().await.unwrap().len(), 2);
         assert!(client.timestamp().await.is_ok());
         assert_eq!(client.raw().get("b").await, Ok(None));
@@ -289,7 +294,7 @@ async fn one_scheduler_that_answers_is_enough() {
     cluster.kill_scheduler(1).await;
     let error = Client::connect(&endpoints, options()).await.unwrap_err();
     let refused: Vec<String> =
-        endpoints.iter().map(|endpoint| format!("{endpoint} refused")).collect();
+        endpoints.iter().map(|endpoint| format!("{endpoint} connection refused")).collect();
     assert_eq!(error.code(), Code::SchedulerUnreachable);
     assert!(refused.iter().all(|reason| error.to_string().contains(reason)), "{error}");
 }
@@ -307,7 +312,7 @@ async fn something_else_behind_the_address_is_said() {
         }
     });
     let error = Client::connect([&address], options()).await.unwrap_err();
-    assert!(error.to_string().contains("speaks something other than gRPC"), "{error}");
+    assert!(error.to_string().contains("not a gRPC server"), "{error}");
 }
 
 #[tokio::test]
@@ -330,14 +335,14 @@ async fn timestamps_are_distinct_and_share_requests() {
     }
     let mut drawn = BTreeSet::new();
     for caller in callers {
-        assert!(drawn.insert(caller.await.unwrap()), "a timestamp was given out twice");
+        assert!(drawn.insert(caller.await.unwrap()), "duplicate timestamp");
     }
     let before = client.timestamp().await.unwrap();
     assert!(drawn.last().unwrap() < &before && before < client.timestamp().await.unwrap());
     let requests = cluster.timestamp_requests().load(Ordering::Relaxed);
     assert!(requests < 400, "{requests} requests for 502 timestamps");
 
-    // A stream that broke while nobody needed it is no failure.
+    // A stream that broke while idle is reopened without an error.
     cluster.break_timestamp_streams();
     assert!(before < client.timestamp().await.unwrap());
 }
