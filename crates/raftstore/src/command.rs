@@ -1,14 +1,15 @@
-//! What lies in the log entries of a region.
+//! The encoding of a region's Raft log entries.
 //!
-//! An entry without data is the no-op of a new leader. Others begin with a kind:
+//! An entry without data is a new leader's no-op. Every other normal entry starts with a kind byte:
 //!
-//! | kind | rest |
+//! | kind | remaining bytes |
 //! |---|---|
 //! | 0 write | `version u64`, the command |
 //! | 1 admin | `conf_ver u64, version u64`, an [`AdminCommand`] |
 //!
-//! An entry of kind `ConfChange` has an [`EpochAndPeers`] as its context. Every entry carries the epoch under which it
-//! was proposed: when it is applied and the region has changed meanwhile, it changes nothing, at every peer alike.
+//! A `ConfChange` entry has a [`ConfChangeContext`] as its context. Entries carry the region epoch
+//! under which they were proposed. If the epoch is stale when a write, split or conf change is
+//! applied, every peer rejects the entry.
 
 use types::{
     Bytes, Peer, PeerId, RegionEpoch, RegionId,
@@ -23,48 +24,52 @@ const ADMIN: u8 = 1;
 const SPLIT: u8 = 1;
 const COMPACT_LOG: u8 = 2;
 
-/// An entry's payload.
+/// The decoded data of a normal Raft entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Payload {
-    /// Begins a term.
+    /// The empty entry that a new leader appends.
     Nothing,
-    /// A command for the state machine, valid while the region's range is that of `version`.
+    /// A state machine command. It takes effect only if the region's epoch version still equals
+    /// `version`.
     Write { version: u64, command: Bytes },
-    /// Changes the region itself.
+    /// An admin command, with the region epoch under which it was proposed.
     Admin { epoch: RegionEpoch, command: AdminCommand },
 }
 
-/// Changes a region, or what its peers keep of it. (Members change by entries of their own kind.)
+/// A command that changes a region or its log rather than its data. Conf changes use a separate
+/// Raft entry kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminCommand {
-    /// Cuts the region into several. It keeps its id and the keys before the first split key.
+    /// Splits the region. The parent keeps its ID and the keys before the first split key.
     Split {
-        /// One for each new region, in order of their keys.
+        /// The new regions, in key order.
         children: Vec<SplitChild>,
     },
-    /// Nobody needs the entries up to here any more.
+    /// Truncates the region's Raft log.
     CompactLog {
-        /// The last of them.
+        /// The index of the last entry to remove.
         index: u64,
     },
 }
 
-/// A region that a split makes: from its key to that of the next one, or to the end of the region.
+/// A region created by a split. It extends from its start key to the next child's start key, or to
+/// the parent's end key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitChild {
-    /// Its first key, in stored form.
+    /// The child's start key, encoded as in the engine.
     pub start: Bytes,
-    /// Its id.
+    /// The child's region ID.
     pub region_id: RegionId,
-    /// The ids of its peers, in the order of the region's.
+    /// The child's peer IDs, in the same order as the parent's peers.
     pub peer_ids: Vec<PeerId>,
 }
 
-/// What a change of the members says beside the change: when it holds, and where the members are.
+/// The context of a conf change entry. It holds the region epoch at proposal time and the stores of
+/// the affected peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EpochAndPeers {
     pub(crate) epoch: RegionEpoch,
-    /// The members that are added or changed.
+    /// The peers that the change adds or modifies.
     pub(crate) peers: Vec<Peer>,
 }
 
@@ -74,7 +79,7 @@ impl Payload {
         match self {
             Payload::Nothing => {}
             Payload::Write { version, command } => {
-                // One allocation of the right size, since values may be large.
+                // Values can be large, so allocate the exact size up front.
                 let mut bytes = Vec::with_capacity(9 + command.len());
                 bytes.push(WRITE);
                 bytes.extend_from_slice(&version.to_be_bytes());
@@ -89,7 +94,7 @@ impl Payload {
         writer.finish().into()
     }
 
-    /// Reads an entry. Commands share its memory.
+    /// Decodes an entry's data. A write command shares the buffer of `data` instead of copying it.
     pub(crate) fn decode(data: &Bytes) -> Result<Payload, DecodeError> {
         if data.is_empty() {
             return Ok(Payload::Nothing);
@@ -172,7 +177,7 @@ impl EpochAndPeers {
 }
 
 fn len32(len: usize) -> u32 {
-    u32::try_from(len).expect("a list of an admin command is short")
+    u32::try_from(len).expect("admin command list length should fit in u32")
 }
 
 #[cfg(test)]

@@ -1,65 +1,76 @@
-//! How a store's peers are set.
+//! Raftstore configuration.
 
 use raft::Config;
 use types::{StoreId, limits};
 
 use crate::split_check::SplitLimits;
 
-/// The settings of a store.
+/// The configuration of a store and all of its peers.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// The store.
+    /// The ID of this store.
     pub store_id: StoreId,
-    /// Those of all cores; id and applied index are each peer's own.
+    /// The Raft configuration for all peers. Each peer overrides the node ID and the applied index.
     pub core: Config,
-    /// Ticks between two looks at the logs.
+    /// The interval between Raft log GC checks, in ticks.
     pub log_gc_ticks: u32,
-    /// Applied entries beyond which a leader has its region's log compacted.
+    /// The number of applied entries in a region's log at which the leader proposes a log
+    /// compaction.
     pub log_gc_entries: u64,
-    /// Bytes of entries beyond which it does so as well, and of which at most so many are kept for a follower.
+    /// The log size in bytes above which the leader proposes a log compaction. It also limits the
+    /// bytes retained for a lagging follower.
     pub log_gc_bytes: u64,
-    /// Entries that are kept for a follower that is a little behind.
+    /// The number of applied entries that log compaction retains for a lagging follower.
     pub log_gc_spare: u64,
-    /// Ticks between two reports of a region that has not changed.
+    /// The interval between heartbeats of an unchanged region to the scheduler, in ticks.
     pub report_ticks: u32,
-    /// Ticks of silence after which a member is reported as down.
+    /// The number of ticks without a response after which the leader reports a peer as down.
     pub down_ticks: u64,
-    /// Ticks between two looks for regions that have grown; 0: nobody looks.
+    /// The interval between split checks, in ticks. 0 disables periodic split checks.
     pub split_check_ticks: u32,
-    /// When a region is too large.
+    /// The size and key count thresholds for splitting a region.
     pub split: SplitLimits,
-    /// How many regions are looked at at once; the others wait.
+    /// The maximum number of concurrent split checks. Further checks are queued.
     pub split_checks_max: usize,
-    /// How many snapshots are made at once; the others wait.
+    /// The maximum number of snapshots generated concurrently. Further requests are queued.
     pub snapshots_making_max: usize,
-    /// How many snapshots are on their way to others at once; the others are tried again.
+    /// The maximum number of snapshots sent concurrently. Further sends are retried later.
     pub snapshots_sending_max: usize,
-    /// How many snapshots are being installed at once. More are refused, and come again.
+    /// The maximum number of snapshots installed concurrently. The store drops further snapshots,
+    /// and the leader resends them.
     pub snapshots_receiving_max: usize,
-    /// Ticks for which a snapshot is kept that nobody asks for, and before one that could not be made is tried again.
+    /// The number of ticks for which an unused snapshot stays cached. It is also the backoff after
+    /// snapshot generation fails.
     pub snapshot_ticks: u64,
-    /// Ticks without a leader after which a peer asks whether it is a member still.
+    /// The number of ticks without a leader after which a peer checks whether it has been removed
+    /// from its region.
     pub stale_ticks: u32,
-    /// Ticks without traffic after which a region sleeps; 0: never.
+    /// The number of idle ticks after which a region hibernates. 0 disables hibernation.
     pub sleep_ticks: u32,
-    /// Ticks between two pings of stores that have sleeping regions in common.
+    /// The interval between pings among stores that share a hibernated region, in ticks.
     pub ping_ticks: u64,
-    /// Ticks of silence of a store after which the sleeping regions wake that it leads.
+    /// The number of ticks without a message after which a store counts as unreachable. Hibernated
+    /// followers wake when their leader's store is unreachable.
     pub silence_ticks: u64,
-    /// Ticks after which a sleeping follower looks whether it still has a leader.
+    /// The number of ticks after which a hibernated follower wakes to check that its leader still
+    /// exists.
     pub doze_ticks: u64,
-    /// Messages that are kept for regions that a split is going to make here.
+    /// The maximum number of vote requests buffered for regions that a pending split will create on
+    /// this store.
     pub early_messages_max: usize,
-    /// Ticks between two looks up to where the regions are resolved that are led here; 0: nobody looks.
+    /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
+    /// disables the updates.
     pub resolve_ticks: u64,
-    /// Bytes of requests that wait for the store's thread. Beyond them it is busy.
+    /// The maximum bytes of requests queued for the poll thread. Further requests fail with
+    /// `ServerIsBusy`.
     pub request_bytes_waiting: usize,
-    /// Bytes of messages that do. Beyond them they are dropped, and sent again.
+    /// The maximum bytes of Raft messages queued for the poll thread. Further messages are dropped,
+    /// and Raft resends them.
     pub message_bytes_waiting: usize,
 }
 
 impl StoreConfig {
-    /// The usual settings (design of time: ticks of 100 ms).
+    /// Returns the default configuration, which assumes a tick interval of 100 ms.
     pub fn new(store_id: StoreId) -> StoreConfig {
         StoreConfig {
             store_id,

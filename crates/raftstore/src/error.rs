@@ -1,52 +1,52 @@
-//! Why a store stops or cannot start. What a request is answered is a [`types::RegionError`].
+//! Fatal store errors. A failed request returns a [`types::RegionError`] instead.
 
 use types::{Code, RegionId, codec::DecodeError};
 
-/// The store can't go on, or not begin.
+/// An error that stops the store or prevents it from opening.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The engine failed.
+    /// The storage engine failed.
     #[error(transparent)]
     Engine(#[from] engine::Error),
     /// The Raft log failed.
     #[error(transparent)]
     Log(#[from] raft_log::Error),
-    /// A core refused its state, or found that it contradicts that of others.
+    /// A Raft node rejected its persisted state, or found that it conflicts with another peer's
+    /// state.
     #[error("region {region}: {error}")]
     Raft {
-        /// Which region.
+        /// The affected region.
         region: RegionId,
-        /// Why.
+        /// The underlying Raft error.
         error: raft::Error,
     },
-    /// Entries that are not applied are gone from the log.
+    /// The Raft log does not connect to the engine's applied index, so entries are missing.
     #[error(
-        "region {region} is applied up to {applied}, its log begins after {base}: entries are missing; \
-         the engine has lost what it had made durable. Remove the store and let its peers be replaced"
+        "entries are missing from region {region}: applied index is {applied}, but the Raft log starts after index {base}; the engine has lost durable writes, so remove the store and let the scheduler replace its peers"
     )]
     Gap {
-        /// Which region.
+        /// The affected region.
         region: RegionId,
-        /// The last entry that the engine has.
+        /// The applied index in the engine.
         applied: u64,
-        /// The entry before the first one of the log.
+        /// The index that precedes the first entry in the log.
         base: u64,
     },
-    /// A record is damaged, or of a newer version.
+    /// A record is corrupt or was written by a newer version.
     #[error("region {region}: {error}")]
     Damaged {
-        /// Which region.
+        /// The affected region.
         region: RegionId,
-        /// How.
+        /// The underlying decoding error.
         error: DecodeError,
     },
 }
 
-/// The result of what may stop a store.
+/// The result of an operation whose failure stops the store.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// The row of the catalogue.
+    /// Returns the error's code in the error catalogue.
     pub fn code(&self) -> Code {
         match self {
             Error::Engine(error) | Error::Log(raft_log::Error::Failed(error)) => error.code(),
@@ -57,9 +57,9 @@ impl Error {
         }
     }
 
-    /// A thread has panicked.
+    /// Returns the error that stops the store after one of its threads has panicked.
     pub(crate) fn bug() -> Error {
-        let detail = "a bug; see the message of the panic".to_owned();
+        let detail = "a raftstore thread panicked; see the panic message".to_owned();
         Error::Engine(engine::Error::Corrupt { path: "the store".into(), detail })
     }
 

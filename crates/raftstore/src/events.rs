@@ -16,200 +16,218 @@ use crate::{
     state::ApplyState,
 };
 
-/// What a store is told.
+/// An input to [`Store::step`](crate::Store::step).
 #[derive(Debug)]
 pub enum Input<A> {
-    /// A tick of the owner's clock has passed.
+    /// One tick of the driver's clock has elapsed.
     Tick,
-    /// More time has passed than ticks are going to say: the owner was stopped for a while.
+    /// The driver was paused and skipped ticks, so more time has elapsed than the store has
+    /// counted.
     TimeLost,
-    /// A message of another store. Of a snapshot, after its file has arrived.
+    /// A message from another store. A snapshot message is delivered only after its file has
+    /// arrived.
     Message(Box<StoreMessage>),
-    /// A client wants something.
+    /// A request from a client or the scheduler.
     Request(Request),
-    /// The log is durable up to here.
+    /// The Raft log is durable up to this ticket.
     LogSynced(Ticket),
-    /// What the applier has done.
+    /// The results of the applier's completed tasks.
     Applied(Vec<Applied<A>>),
-    /// Everything that was in the engine when [`Output::SyncEngine`] was said is durable.
+    /// All engine writes that preceded the last [`Output::SyncEngine`] are durable.
     EngineSynced,
-    /// A snapshot was made; `None`: it could not be.
+    /// The result of [`Output::GenerateSnapshot`].
     SnapshotMade {
-        /// Of this region.
+        /// The snapshot's region.
         region_id: RegionId,
-        /// What it is.
+        /// The generated snapshot, or `None` if generation failed.
         descriptor: Option<Descriptor>,
     },
-    /// A snapshot was sent, or got lost.
+    /// A snapshot transfer has finished or failed.
     SnapshotSent {
-        /// Of this region.
+        /// The snapshot's region.
         region_id: RegionId,
-        /// To this peer.
+        /// The receiving peer.
         to: PeerId,
-        /// Whether it has arrived.
+        /// Whether the snapshot reached the receiver.
         arrived: bool,
     },
-    /// Somebody has looked at a region, as [`Output::CheckSplit`] wanted it.
+    /// The result of [`Output::CheckSplit`].
     SplitChecked {
-        /// Which.
+        /// The checked region.
         region_id: RegionId,
-        /// Its epoch at that time.
+        /// The region's epoch when the check started.
         epoch: RegionEpoch,
-        /// What was found.
+        /// The region's approximate size and split keys.
         found: SplitCheck,
     },
-    /// The disk has more or less room than before. Reads and changes of regions go on in any case, and so does everything that
-    /// others lead.
+    /// The free disk space level has changed. It only restricts writes to leaders on this store.
+    /// Reads, admin commands and replication to followers continue at any level.
     DiskRoom(DiskRoom),
-    /// The scheduler may have forgotten what it was told: every region that is led here is to be reported.
+    /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
+    /// its region state.
     ReportAll,
-    /// The store is about to stop: others are to lead what it leads, while it serves on. [`Output::HandedOver`] says when that
-    /// is done.
+    /// Starts transferring all leaders away before the store shuts down. The store keeps serving,
+    /// and emits [`Output::LeadersDrained`] when it is done.
     HandOver {
-        /// Stores that stop with it, and take nothing over.
+        /// Other stores that are shutting down too. They are not used as transfer targets.
         stopping: Vec<StoreId>,
     },
-    /// A region as the scheduler knows it, which is how one of its leaders was: what [`Output::AskRegion`] wanted.
+    /// The result of [`Output::FetchRegion`]: the region as one of its leaders last reported it to
+    /// the scheduler.
     RegionKnown(Region),
-    /// Somebody has looked up to where commits are over, as [`Output::Resolve`] wanted it.
+    /// The result of [`Output::ScanLocks`].
     Resolve {
-        /// As it was said there.
+        /// The `since` value from the output.
         since: u64,
-        /// A timestamp that was drawn after that. No other input has the same.
+        /// A timestamp fetched after the output was emitted. It must differ from the timestamp of
+        /// every other scan.
         ts: TimeStamp,
-        /// Ranges with keys that may still be committed at or below it, and up to where they will not be.
+        /// Key ranges in which a transaction may still commit at or below `ts`, each with the
+        /// timestamp up to which it is resolved.
         held: Vec<(KeyRange, TimeStamp)>,
     },
-    /// Nobody commits at or below a timestamp any more: what [`Output::ReadAt`] wanted to know.
+    /// Clears the follower read with this number ([`Output::CheckReadTs`]). No transaction can
+    /// still choose a commit timestamp at or below the read's timestamp.
     ReadNoted(u64),
-    /// A store can't be reached.
+    /// The transport failed to send a message to a peer.
     Unreachable {
-        /// Of this region.
+        /// The unreachable peer's region.
         region_id: RegionId,
-        /// This peer of it.
+        /// The unreachable peer.
         peer: PeerId,
     },
 }
 
-/// What a store wants.
+/// An action that the driver must perform for the store.
 #[derive(Debug)]
 pub enum Output<A> {
-    /// Send this. A message with a snapshot travels with its file.
+    /// Send this message. A snapshot message must be sent together with its file.
     Send(Box<StoreMessage>),
-    /// Sync the log, and say [`Input::LogSynced`].
+    /// Fsync the Raft log, then deliver [`Input::LogSynced`].
     SyncLog,
-    /// Sync the engine, and say [`Input::EngineSynced`].
+    /// Fsync the engine, then deliver [`Input::EngineSynced`].
     SyncEngine,
-    /// Give this to the applier.
+    /// Pass this task to the applier.
     Apply(Task),
-    /// Give the data of this snapshot, which was received, to the applier as [`Task::Install`].
+    /// Open the file of a received snapshot and pass it to the applier as [`Task::Install`].
     Install {
-        /// For this peer.
+        /// The peer that installs the snapshot.
         peer_id: PeerId,
-        /// What it is.
+        /// The snapshot's metadata.
         descriptor: Descriptor,
     },
-    /// Make a snapshot of a region, and say [`Input::SnapshotMade`].
+    /// Generate a snapshot of a region, then deliver [`Input::SnapshotGenerated`].
     MakeSnapshot {
-        /// Which.
+        /// The region to snapshot.
         region_id: RegionId,
     },
-    /// Remove the files of snapshots that were received.
+    /// Delete the files of a region's received snapshots.
     ForgetSnapshot {
-        /// Of this region.
+        /// The snapshots' region.
         region_id: RegionId,
-        /// Where the last of them stands.
+        /// The log position of the newest snapshot to delete.
         applied: ApplyState,
     },
-    /// Remove the file of a snapshot that was made.
+    /// Delete the file of a snapshot that this store generated.
     ForgetMade {
-        /// Of this region.
+        /// The snapshot's region.
         region_id: RegionId,
-        /// Where it stands.
+        /// The snapshot's log position.
         applied: ApplyState,
     },
-    /// The answer to a request.
+    /// Respond to a request.
     Reply {
-        /// Which.
+        /// The request's token.
         token: Token,
-        /// The answer.
+        /// The response or region error.
         result: Result<Response<A>, RegionError>,
     },
-    /// A read may go on: take a snapshot of the engine, then see with [`check_read`](crate::store::check_read) whether the region
-    /// is still the one that was asked for, then read.
+    /// Serve a read. The driver must take an engine snapshot, validate it with
+    /// [`check_read`](crate::store::check_read), and then read from it.
     Read {
-        /// Which request.
+        /// The request's token.
         token: Token,
-        /// The region.
+        /// The region to read from.
         region_id: RegionId,
-        /// Its version as the reader believes.
+        /// The region epoch version in the request.
         version: u64,
-        /// Nothing of a later term may be shown.
+        /// The term in which the read index was confirmed. The read must not observe entries of a
+        /// later term.
         term: u64,
     },
-    /// What others may know of a peer has changed. To be made known before anything is sent that the same turn says.
+    /// Publish a peer's new view. The driver must do so before it sends any message from the same
+    /// loop iteration.
     View(Box<PeerView>),
-    /// The same, but only the lease is another one.
+    /// Publish a peer's new lease. This replaces [`Output::View`] when only the lease has changed.
     Lease {
-        /// Of this region.
+        /// The peer's region.
         region_id: RegionId,
-        /// Until when reads need no round.
+        /// The new lease.
         lease: Lease,
     },
-    /// There is no peer of this region any more.
+    /// The store no longer runs a peer of this region, so the driver must remove its view.
     Gone {
-        /// The region.
+        /// The stopped peer's region.
         region_id: RegionId,
     },
-    /// Tell the scheduler of a region that is led here.
+    /// Send a region heartbeat to the scheduler.
     Report(Box<RegionReport>),
-    /// Ask the scheduler for a region, and say [`Input::RegionKnown`] if it knows it: the peer here has heard of no leader
-    /// for long. It asks again.
+    /// Fetch a region from the scheduler, and deliver [`Input::RegionFetched`] if it exists. A peer
+    /// emits this periodically while it has no leader.
     AskRegion {
-        /// Which.
+        /// The region to fetch.
         region_id: RegionId,
     },
-    /// Look up to where commits are over in the regions that are led here, and say [`Input::Resolve`]: draw a timestamp, have
-    /// commit timestamps that are chosen from now on lie above it, and look at the locks that are under way and, after
-    /// that, at those that are applied.
+    /// Scan for locks that hold back the resolved timestamps of regions led by this store, then
+    /// deliver [`Input::LocksScanned`]. The driver must do the following in order:
+    ///
+    /// 1. Fetch a timestamp.
+    /// 2. Raise `max_ts`, so that commit timestamps chosen from now on are higher.
+    /// 3. Scan the in-flight locks.
+    /// 4. Scan the applied locks.
     Resolve {
-        /// Names the look.
+        /// The tick at which the scan was requested.
         since: u64,
     },
-    /// These regions have everything now that is ever committed at or below these timestamps.
+    /// Publish new resolved timestamps. Each region has applied every write that will ever commit
+    /// at or below its timestamp.
     Resolved {
-        /// Regions and timestamps.
+        /// The regions and their resolved timestamps.
         regions: Vec<(RegionId, TimeStamp)>,
     },
-    /// Somebody reads the keys of a range at a timestamp, at a follower. Have commit timestamps that are chosen from now on lie
-    /// above it, and say [`Input::ReadNoted`] unless somebody has begun to commit at or below it: then this comes again.
+    /// Check the timestamp of a follower read. The driver must raise `max_ts`, so that commit
+    /// timestamps chosen from now on are higher. It then delivers [`Input::ReadCleared`], unless a
+    /// commit at or below the timestamp is in flight. The store repeats this output until the read
+    /// is cleared.
     ReadAt {
-        /// Names the read.
+        /// Identifies the read.
         number: u64,
-        /// The keys, in stored form.
+        /// The key range to read, encoded as in the engine.
         range: KeyRange,
-        /// The timestamp.
+        /// The read timestamp.
         ts: TimeStamp,
     },
-    /// Look at a region ([`SplitJob::run`]), and say [`Input::SplitChecked`].
+    /// Run a split check ([`SplitJob::run`]), then deliver [`Input::SplitChecked`].
     CheckSplit(SplitJob),
-    /// Ask the scheduler for ids, one for each key, and request [`RequestKind::Split`](crate::store::RequestKind::Split) with them.
+    /// Ask the scheduler for new IDs for each split key, then submit a
+    /// [`RequestKind::Split`](crate::store::RequestKind::Split) with them.
     AskSplit {
-        /// The region that is to be cut, as it is now.
+        /// The current state of the region to split.
         region: Region,
-        /// Where.
+        /// The split keys.
         keys: Vec<Bytes>,
     },
-    /// Nothing is led here any more that others could lead; said once after [`Input::HandOver`].
+    /// The store has no transferable leaders left. It emits this once after
+    /// [`Input::DrainLeaders`].
     HandedOver {
-        /// How many regions others lead now.
+        /// The number of regions whose leadership moved to another store.
         gone: usize,
-        /// How many are led here still: nobody could take them over.
+        /// The number of regions whose leader transfer failed.
         stayed: usize,
     },
-    /// A region that is led here was cut into these.
+    /// Report to the scheduler that a region led by this store has split.
     WasSplit {
-        /// In the order of their keys; the first one keeps its id.
+        /// The resulting regions in key order. The first one keeps the parent's ID.
         regions: Vec<Region>,
     },
 }

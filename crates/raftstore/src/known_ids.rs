@@ -1,13 +1,15 @@
-//! Which ids a store knows: none of them may be given out again. Ids of regions and peers are not told from those of
-//! stores, since all come out of one sequence.
+//! Finds the IDs in use on a store, which the scheduler must never allocate again. Store, region
+//! and peer IDs come from one sequence, so this module does not distinguish them.
 //!
-//! Should a scheduler do so all the same, a region that lives here loses nothing by it:
+//! An existing region loses no data even if the scheduler does reuse its ID:
 //!
-//! - A leader proposes no split whose new regions have ids that this store knows.
-//! - A leader can't know what others hold. A follower that has another region under the id of a new one keeps it, and lacks
-//!   the new one. That stops nobody: the split is the same at each replica, and the new region has its other members.
-//! - Members of two regions with one id may hear each other, since messages are addressed by ids. They tell by the first key
-//!   ([`is_another`]), which all messages have that may begin a conversation.
+//! - A leader rejects a split if its store already knows the ID of a new region.
+//! - The leader cannot know the IDs on other stores. A follower that has a different region with a
+//!   child's ID keeps that region and does not create the child. The split still applies on every
+//!   replica, and the child runs on its other peers.
+//! - Messages are addressed by ID, so peers of two regions with the same ID can receive each
+//!   other's messages. They detect this by comparing start keys ([`is_id_collision`]). Every
+//!   message that can be a peer's first contact includes the start key.
 
 use engine::Engine;
 use raft::{ConfChange, EntryKind};
@@ -21,17 +23,18 @@ use crate::{
     state,
 };
 
-/// Bytes of entries that are looked at in one piece.
+/// The maximum bytes of log entries read at a time.
 const PIECE: usize = 1 << 20;
 
-/// The largest id that a store knows: of a store, a region or a peer, living or destroyed, also if it stands in a command
-/// that is not applied yet. The store may be at work meanwhile.
+/// Returns the highest store, region or peer ID that this store knows. This includes destroyed
+/// peers and IDs in unapplied log entries. It is safe to call while the store is running.
 ///
 /// # Errors
-/// The engine or the log failed, or is damaged.
+/// Returns an error if the engine or the Raft log fails or is corrupt.
 pub fn highest_id(engine: &dyn Engine, log: &RaftLog) -> Result<u64> {
     let mut highest = 0;
-    // The log comes first: what is applied after it was looked at is in the engine then.
+    // Scan the log first. Entries that are applied concurrently then show up in the engine snapshot
+    // below.
     for id in log.regions() {
         highest = highest.max(id).max(highest_in_log(engine, log, RegionId(id))?);
     }
@@ -40,8 +43,9 @@ pub fn highest_id(engine: &dyn Engine, log: &RaftLog) -> Result<u64> {
     Ok(states.iter().map(|found| highest_of(&found.region)).fold(highest, u64::max))
 }
 
-/// Whether a region that begins at `start` is another one than `known`, though both have the same id. A region keeps its
-/// first key as long as it lives: a split gives away keys at its end.
+/// Returns whether a region that starts at `start` is a different region from `known`, despite
+/// having the same ID. A region's start key never changes, because a split only removes keys from
+/// the end of the range.
 pub(crate) fn is_another(known: &Region, start: &[u8]) -> bool {
     !known.peers.is_empty() && known.range.start != start
 }
@@ -51,16 +55,16 @@ fn highest_of(region: &Region) -> u64 {
     of_peers.fold(region.id.0, u64::max)
 }
 
-/// The largest id in the entries of a region that are not applied.
+/// Returns the highest ID in a region's unapplied log entries.
 fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Result<u64> {
     let applied = state::apply_state(&*engine.snapshot()?, region)?.unwrap_or_default().index;
     let (mut highest, mut seen) = (0, applied);
     while let Some(bounds) = log.bounds(region.0) {
-        // What the log has forgotten is applied, or came by a snapshot.
+        // Entries before the start of the log are already applied or covered by a snapshot.
         seen = seen.max(bounds.base_index);
         let entries = match log.entries(region.0, seen + 1, bounds.last_index + 1, PIECE) {
             Ok(entries) => entries,
-            // It was compacted, or cut, since its bounds were read.
+            // The log was compacted or truncated after its bounds were read. Retry.
             Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
                 continue;
             }
@@ -77,10 +81,11 @@ fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Resul
 
 fn highest_in_entry(region: RegionId, entry: LogEntry) -> Result<u64> {
     let damaged = |error| Error::damaged(region, error);
-    let entry = from_log(entry).map_err(|_| damaged(DecodeError::Invalid("kind of entry")))?;
+    let entry = from_log(entry).map_err(|_| damaged(DecodeError::Invalid("entry kind")))?;
     if entry.kind == EntryKind::ConfChange {
         let change = ConfChange::decode(&entry.data).map_err(damaged)?;
-        // The leader leaves a joint state by itself, and names nobody.
+        // The leader's automatic change to leave a joint configuration has no context and thus no
+        // IDs.
         if change.context.is_empty() {
             return Ok(0);
         }
@@ -141,17 +146,17 @@ mod tests {
         let (log, _writer) = opened.unwrap();
         let engine = MemoryEngine::new();
         let highest = || highest_id(&engine, &log).unwrap();
-        assert_eq!(highest(), 0, "a new store knows none");
+        assert_eq!(highest(), 0, "an empty store should know no IDs");
 
         put(&engine, 7, PeerState::Normal, vec![peer(8, 1), peer(9, 12)]);
-        assert_eq!(highest(), 12, "a store among the members");
+        assert_eq!(highest(), 12, "a peer's store ID should count");
         put(&engine, 14, PeerState::Tombstone, vec![peer(15, 1)]);
-        assert_eq!(highest(), 15, "a peer that was destroyed");
+        assert_eq!(highest(), 15, "a tombstone's peer ID should count");
         let mut batch = LogBatch::new();
         batch.reset(20, 0, 0);
         batch.reset(7, FIRST_INDEX, FIRST_TERM);
         log.append(batch).unwrap();
-        assert_eq!(highest(), 20, "a region that has only voted here");
+        assert_eq!(highest(), 20, "a region with only a Raft log should count");
 
         let child = |region, peer| SplitChild {
             start: Bytes::from_static(b"m"),
@@ -162,12 +167,12 @@ mod tests {
         let command = AdminCommand::Split { children };
         let split = Payload::Admin { epoch, command }.encode();
         append(&log, 7, FIRST_INDEX + 1, EntryKind::Normal, split);
-        assert_eq!(highest(), 33, "a region that a split will make");
+        assert_eq!(highest(), 33, "IDs in an unapplied split should count");
 
         let context = EpochAndPeers { epoch, peers: vec![peer(40, 41)] }.encode();
         let changes = vec![ConfChangeSingle { kind: ConfChangeKind::AddLearner, id: 40 }];
         let change = ConfChange { changes, context, ..ConfChange::default() };
         append(&log, 7, FIRST_INDEX + 2, EntryKind::ConfChange, change.encode());
-        assert_eq!(highest(), 41, "a member that is about to come");
+        assert_eq!(highest(), 41, "IDs in an unapplied conf change should count");
     }
 }

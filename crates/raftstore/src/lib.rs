@@ -1,16 +1,17 @@
-//! Many Raft groups on one store, as step machines.
+//! Multi-Raft: runs the Raft groups of all regions on one store.
 //!
-//! A [`Store`] has a peer of each of its regions; a peer is a Raft core, its log and what waits for it. The
-//! [`Applier`] carries out what is committed. Neither waits for anything: an owner moves inputs in and performs
-//! outputs, in production with threads, in the simulator with virtual time.
+//! A [`Store`] holds one peer for each of its regions. A peer consists of a Raft node, its log and
+//! its pending requests. The [`Applier`] applies committed entries to the engine. Both are state
+//! machines that never block. A driver feeds them inputs and performs their outputs, using threads
+//! in production and virtual time in the simulator.
 //!
 //! ```text
 //!  requests, messages, ticks          LogSynced, Applied, EngineSynced
 //!            │                                     ▲
 //!            ▼                                     │
-//!  store/ Store::step ── peer/ propose ── raft ── turn ──► log batch, messages, tasks
-//!                                                               │
-//!                                        apply/ Applier ◄───────┘ committed entries, snapshots
+//!  store/ Store::step ── peer/ propose ── raft ── handle_ready ──► log batch, messages, tasks
+//!                                                                       │
+//!                                                apply/ Applier ◄───────┘ entries, snapshots
 //! ```
 //!
 //! # Layout
@@ -23,13 +24,17 @@
 //! | `admin/` | one file per command that changes a region, with its propose, apply and post-apply steps |
 //! | `shell/` | the threads that drive the store and the applier |
 //!
-//! # What is durable when
+//! # Durability
 //!
-//! Entries, votes and terms go into the Raft log (`raft_log`), which is synced once for all regions of a turn;
-//! what promises them is sent when that has returned. Applied entries go into the engine with their index, without a
-//! sync. Before the log is compacted, before the log of a region that is gone is removed, and before the file of an
-//! installed snapshot is, the engine is synced (`Output::SyncEngine`). So the log always begins where the engine
-//! certainly is, or a snapshot's file is there that says the rest; anything else refuses to start (`store/open.rs`).
+//! Entries, votes and terms are written to the Raft log (`raft_log`). One fsync covers all regions
+//! that wrote in a loop iteration. Messages that acknowledge those writes are sent only after the
+//! fsync. Applied entries are written to the engine together with the applied index, without an
+//! fsync.
+//!
+//! The store syncs the engine (`Output::SyncEngine`) before it compacts a log, removes the log of a
+//! destroyed peer, or deletes the file of an installed snapshot. So either a region's log reaches
+//! back to the engine's durable applied index, or a snapshot file covers the gap. The store fails
+//! to open in any other state (`store/open.rs`).
 #![forbid(unsafe_code)]
 
 mod admin;

@@ -1,4 +1,4 @@
-//! What a region's Raft core reads of its past: the store's log, and what was found in the engine at the start.
+//! Implements `raft::Storage` for one region, on top of the store's shared Raft log.
 
 use std::cell::{Cell, RefCell};
 
@@ -11,27 +11,28 @@ use crate::{
     state::{ApplyState, FIRST_TERM},
 };
 
-/// Kinds of entries in the log.
+/// The entry kind tags stored in the log.
 const NORMAL: u8 = 0;
 const CONF_CHANGE: u8 = 1;
 
-/// The log of one region.
+/// The Raft storage of one region.
 #[derive(Debug)]
 pub(crate) struct LogStorage {
     region: RegionId,
     log: RaftLog,
-    /// The state at the start, until somebody has asked: a store has many of these.
+    /// The initial state. It is freed once Raft has read it, because a store can have many peers.
     initial: RefCell<Option<Box<(HardState, ConfState)>>>,
-    /// The newest snapshot that was made, until the log is compacted beyond it.
+    /// The most recently generated snapshot, cached for Raft to send.
     snapshot: RefCell<Option<Box<Snapshot>>>,
-    /// Somebody needs a snapshot that stands at this index or later.
+    /// The minimum index of a snapshot that Raft requested and the cache could not provide.
     wanted: Cell<Option<u64>>,
-    /// Somebody has taken the snapshot.
+    /// Whether Raft has used the cached snapshot since the last call to `take_used`.
     is_used: Cell<bool>,
 }
 
 impl LogStorage {
-    /// The log of `region`, whose members are `conf` as of the applied entry `applied`.
+    /// Opens the storage of `region`. `conf` is the region's configuration at the applied index
+    /// `applied`.
     pub(crate) fn open(
         log: RaftLog,
         region: RegionId,
@@ -47,35 +48,36 @@ impl LogStorage {
         if conf != ConfState::default() {
             hard_state.term = hard_state.term.max(FIRST_TERM);
         }
-        // What was applied was committed, though the log may not have heard of it: that alone is never synced.
+        // Applied entries are committed. The stored commit index can be lower, because a change to
+        // the commit index alone is never fsynced.
         hard_state.commit = hard_state.commit.max(applied);
         let initial = RefCell::new(Some(Box::new((hard_state, conf))));
         let (snapshot, wanted, is_used) = (RefCell::default(), Cell::default(), Cell::default());
         Ok(LogStorage { region, log, initial, snapshot, wanted, is_used })
     }
 
-    /// At which index, at least, a snapshot is wanted. Told once.
+    /// Returns and clears the minimum index of the snapshot that Raft has requested.
     pub(crate) fn take_wanted(&self) -> Option<u64> {
         self.wanted.take()
     }
 
-    /// A snapshot was made. Returns where the one stood that it replaces.
+    /// Caches a generated snapshot. Returns the log position of the snapshot that it replaces.
     pub(crate) fn keep_snapshot(&self, snapshot: Snapshot) -> Option<ApplyState> {
         self.snapshot.borrow_mut().replace(Box::new(snapshot)).map(|before| stands_at(&before))
     }
 
-    /// Whether there is one.
+    /// Returns whether a snapshot is cached.
     pub(crate) fn has_snapshot(&self) -> bool {
         self.snapshot.borrow().is_some()
     }
 
-    /// Whether somebody has taken it since this was asked.
+    /// Returns whether Raft has used the cached snapshot since the previous call.
     pub(crate) fn take_used(&self) -> bool {
         self.is_used.take()
     }
 
-    /// The region has changed: an older snapshot may have keys that are in other regions now, which those who need it
-    /// have already. Returns where it stood.
+    /// Drops the cached snapshot and returns its log position. This is required when the region
+    /// changes, because the old snapshot may overlap regions that the receiver already has.
     pub(crate) fn drop_snapshot(&self) -> Option<ApplyState> {
         self.snapshot.borrow_mut().take().map(|before| stands_at(&before))
     }
@@ -85,7 +87,7 @@ fn stands_at(snapshot: &Snapshot) -> ApplyState {
     ApplyState { index: snapshot.meta.index, term: snapshot.meta.term }
 }
 
-/// An entry as it lies in the log.
+/// Converts a Raft entry to its representation in the log.
 pub(crate) fn to_log(entry: Entry) -> LogEntry {
     let kind = match entry.kind {
         EntryKind::Normal => NORMAL,
@@ -99,7 +101,7 @@ pub(crate) fn from_log(entry: LogEntry) -> Result<Entry, StorageError> {
         NORMAL => EntryKind::Normal,
         CONF_CHANGE => EntryKind::ConfChange,
         kind => {
-            return Err(StorageError::Failed(format!("entry {} is of kind {kind}", entry.index)));
+            return Err(StorageError::Failed(format!("log entry {} has unknown kind {kind}", entry.index)));
         }
     };
     Ok(Entry { term: entry.term, index: entry.index, kind, data: entry.data })
@@ -136,7 +138,8 @@ impl raft::Storage for LogStorage {
         self.log.bounds(self.region.0).map_or(0, |bounds| bounds.last_index)
     }
 
-    /// A snapshot from before `to` was a member is of no use to it: it would not know itself.
+    /// Returns the cached snapshot, or requests a new one. A snapshot taken before `to` joined the
+    /// region is unusable, because its configuration does not include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
         if let Some(snapshot) = &*self.snapshot.borrow()
             && request_index <= snapshot.meta.index

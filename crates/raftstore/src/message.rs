@@ -1,107 +1,113 @@
-//! What stores say to each other.
+//! Messages between stores.
 
 use raft::Message;
 use types::{KeyRange, Peer, PeerId, Region, RegionEpoch, RegionId, TimeStamp};
 
-/// A message from a peer of one store to a peer of another.
+/// A message from a peer on one store to a peer on another store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreMessage {
-    /// The region.
+    /// The region of both peers, or 0 for a store-level message.
     pub region_id: RegionId,
-    /// The sender.
+    /// The sending peer.
     pub from: Peer,
-    /// The receiver, as the sender knows it.
+    /// The receiving peer, as known to the sender.
     pub to: Peer,
-    /// The region's epoch as the sender knows it; 0/0 if it knows nothing of the region yet.
+    /// The sender's region epoch, or 0/0 if the sender is uninitialized.
     pub epoch: RegionEpoch,
-    /// What is said.
+    /// The message payload.
     pub body: MessageBody,
 }
 
-/// What is said.
+/// The payload of a [`StoreMessage`]. Store-level messages are addressed to a store rather than to
+/// a region or peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MessageBody {
-    /// A message of the region's Raft group.
+    /// A Raft message for the region's Raft group.
     Raft {
-        /// The message.
+        /// The Raft message.
         message: Message,
-        /// The region's range as the sender knows it, so that a store without the region can tell whether it will come by a
-        /// split that it has not applied yet. All keys if the message can't be the first that a peer hears.
+        /// The sender's key range for the region. A store without the region uses it to detect that
+        /// an unapplied split will create the region. Messages that cannot create a peer carry the
+        /// full key range instead.
         range: KeyRange,
     },
-    /// The sender hears of no leader: if it is no member any more, it wants to be told ([`MessageBody::Gone`]).
+    /// Sent by a peer that has no leader. The receiver responds with [`MessageBody::PeerRemoved`]
+    /// if it knows that the sender was removed.
     AmIMember,
-    /// The sender leads these regions and has had nothing to do for a while; all members have their logs as said, and know
-    /// by this that all of it is committed. Both sleep from now on. Of no region and between no peers.
+    /// A store-level notice that these idle leaders are hibernating, and that their followers
+    /// should too. It implies that each region's log is fully replicated and committed.
     Sleep {
-        /// The regions, each as it concerns one peer of the receiving store.
+        /// One notice for each affected peer on the receiving store.
         regions: Vec<Asleep>,
     },
-    /// The receiver must not sleep: the sender has something to do.
+    /// Wakes the receiving peer, because the sender cannot hibernate.
     Wake,
-    /// The sender's store is there. Of no region and between no peers: it speaks for all that sleep.
+    /// A store-level liveness signal. It replaces the Raft heartbeats of all hibernated regions.
     Ping,
-    /// The receiver is no member any more, as of this state of the region: it destroys itself.
+    /// Notifies the receiver that it was removed from the region and must destroy itself.
     Gone {
-        /// The region without it.
+        /// A newer state of the region that does not include the receiver.
         region: Region,
     },
-    /// A follower asks its leader for a read index, for transactions that read: the leader sees to it first that nobody
-    /// commits at or below `ts` any more.
+    /// A follower's ReadIndex request for transactional reads. Before the leader responds, it
+    /// ensures that no transaction can still choose a commit timestamp at or below `ts`.
     ReadAt {
-        /// The message of the Raft group.
+        /// The Raft ReadIndex message.
         message: Message,
-        /// The latest timestamp at which the follower reads.
+        /// The follower's highest read timestamp.
         ts: TimeStamp,
     },
-    /// The sender leads these regions, as far as it knows. If it does, they are resolved as it says. Of no region and
-    /// between no peers, like the two that follow.
+    /// A store-level request to confirm that the sender still leads these regions. Each region's
+    /// resolved timestamp becomes valid once a quorum confirms.
     Resolve {
-        /// Names the message: no two of a store have the same.
+        /// Identifies the round. A store never uses the same timestamp twice.
         ts: TimeStamp,
-        /// What is claimed.
+        /// The regions and their proposed resolved timestamps.
         regions: Vec<ResolvedRegion>,
     },
-    /// The answer: no peer here has promised anything to a later leader, but those of these regions.
+    /// The store-level response to [`MessageBody::CheckLeader`]. It confirms that the sender's
+    /// peers have not seen a later term.
     Agree {
-        /// The name of the message.
+        /// The timestamp that identifies the round.
         ts: TimeStamp,
-        /// The exceptions.
+        /// The regions that the sender does not confirm.
         but: Vec<RegionId>,
     },
-    /// A quorum has agreed to what the message said, but for these regions.
+    /// A store-level notice that a quorum confirmed a [`MessageBody::CheckLeader`] round, so its
+    /// resolved timestamps are valid.
     Resolved {
-        /// The name of the message.
+        /// The timestamp that identifies the round.
         ts: TimeStamp,
-        /// The exceptions.
+        /// The regions that did not reach a quorum.
         but: Vec<RegionId>,
     },
 }
 
-/// A region that sleeps.
+/// A leader's notice to one follower that the region is hibernating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asleep {
-    /// The region.
+    /// The hibernating region.
     pub region_id: RegionId,
-    /// Its leader.
+    /// The leader's peer ID.
     pub from: PeerId,
-    /// The follower.
+    /// The follower's peer ID.
     pub to: PeerId,
     /// The leader's term.
     pub term: u64,
-    /// The last entry.
+    /// The leader's last log index, which is also its commit index.
     pub index: u64,
 }
 
-/// Of the log of a region: everything that is ever committed in it at or below a timestamp lies at or before an index.
+/// A region's resolved timestamp. A replica that has applied `index` has every write that will ever
+/// commit at or below `ts`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResolvedRegion {
-    /// The region.
+    /// The region ID.
     pub region_id: RegionId,
-    /// The term in which its leader says so.
+    /// The term of the leader that computed the timestamp.
     pub term: u64,
-    /// The index.
+    /// The log index that a replica must apply before it can use the timestamp.
     pub index: u64,
-    /// The timestamp.
+    /// The resolved timestamp.
     pub ts: TimeStamp,
 }

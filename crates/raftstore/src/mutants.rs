@@ -1,36 +1,37 @@
-//! Known bugs of this field that the feature `mutants` can bring back, each with what it breaks (numbers: the catalogue
-//! of real bugs, M for those of regions, R for those of Raft and its storage). The simulator of stores must find each.
+//! Known classes of multi-Raft bugs that the `mutants` feature can inject. The store simulator must
+//! detect each one. The codes in parentheses refer to the catalogue of real-world bugs: M for
+//! regions, R for Raft and its storage, and T for transactions.
 
-/// The name of each switch, and the promise that it breaks.
+/// The name of each mutant and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
-    ("alone_answers_before_sync", "a store alone acknowledges what a crash takes (R9)"),
-    ("applied_index_before_its_effects", "a crash leaves the index without what it says (R8)"),
-    ("leader_ignores_its_disk", "a leader whose disk stands still goes on leading (R11)"),
-    ("leader_is_not_told_of_reads", "a commit lands in the past of a read at a follower (T3)"),
-    ("lease_behind_followers", "a leader shows what was before what a follower has shown (M8)"),
-    ("lease_newer_than_the_snapshot", "a snapshot is read that is older than the lease (M10)"),
-    ("lease_outlives_its_time", "a machine that stood still believes in its lease (M11)"),
-    ("log_compacted_before_engine_sync", "entries go that a crash of the engine will need (R7)"),
-    ("nobody_asks_whether_it_is_a_member", "a removed peer that nobody tells stays for ever (M5)"),
-    ("overlap_is_not_checked", "a snapshot takes keys of a region that has them here (M1)"),
-    ("read_before_applied", "a read sees a state from before what was acknowledged (M8)"),
-    ("read_of_a_tombstone", "a read sees what a destroyed peer has left, nothing (M7)"),
-    ("read_without_region_check", "a read sees keys that have left the region by a split (M9)"),
-    ("resolved_before_it_is_applied", "a replica shows a past that it does not have yet (M8)"),
-    ("snapshot_before_its_range_is_settled", "a crash brings back who had the keys before (M6)"),
-    ("snapshot_forgotten_before_engine_sync", "a crash finds a log that begins after nothing (M6)"),
-    ("snapshot_keeps_old_data", "what was deleted is back after a snapshot (M6)"),
-    ("snapshot_state_before_its_data", "a crash leaves half of a snapshot that seems whole (M6)"),
+    ("alone_answers_before_sync", "a single-peer region acknowledges a write that a crash loses (R9)"),
+    ("applied_index_before_its_effects", "a crash keeps the applied index but loses the entry's writes (R8)"),
+    ("leader_ignores_its_disk", "a leader with a stalled disk does not step down (R11)"),
+    ("leader_is_not_told_of_reads", "a transaction commits below the timestamp of a follower read (T3)"),
+    ("lease_behind_followers", "a lease read returns older data than a follower has returned (M8)"),
+    ("lease_newer_than_the_snapshot", "a lease read uses an engine snapshot that predates the lease (M10)"),
+    ("lease_outlives_its_time", "a paused process serves reads under an expired lease (M11)"),
+    ("log_compacted_before_engine_sync", "log compaction removes entries needed to recover the engine (R7)"),
+    ("nobody_asks_whether_it_is_a_member", "a removed peer that is never notified is never destroyed (M5)"),
+    ("overlap_is_not_checked", "a snapshot overwrites the keys of another region on the store (M1)"),
+    ("read_before_applied", "a read misses an acknowledged write (M8)"),
+    ("read_of_a_tombstone", "a read returns the empty range of a destroyed peer (M7)"),
+    ("read_without_region_check", "a read returns keys that a split moved to another region (M9)"),
+    ("resolved_before_it_is_applied", "a replica serves a stale read before applying the required entries (M8)"),
+    ("snapshot_before_its_range_is_settled", "a crash restores the previous owner of a snapshot's range (M6)"),
+    ("snapshot_forgotten_before_engine_sync", "a crash leaves a log gap with no snapshot file to fill it (M6)"),
+    ("snapshot_keeps_old_data", "deleted keys reappear after a snapshot is installed (M6)"),
+    ("snapshot_state_before_its_data", "a crash leaves a partial snapshot that appears complete (M6)"),
     (
         "split_resets_log",
-        "after a crash, a split that is applied again takes its child's entries (R7)",
+        "replaying a split after a crash discards the child's log entries (R7)",
     ),
-    ("split_revives_who_moved_away", "a late split puts an orphan where a later peer lives (M12)"),
-    ("tombstone_forgets_who_lived_there", "a removed peer comes back (M3)"),
-    ("tombstone_is_written_late", "a crash makes a removed peer a member again (M4)"),
-    ("unknown_outcome_is_refused", "a write is refused for certain and takes effect"),
+    ("split_revives_who_moved_away", "a delayed split replaces a newer peer with a removed one (M12)"),
+    ("tombstone_forgets_who_lived_there", "a message recreates a removed peer (M3)"),
+    ("tombstone_is_written_late", "a crash restores a removed peer as a member (M4)"),
+    ("unknown_outcome_is_refused", "a write is reported as rejected but takes effect"),
     (
         "write_applied_after_a_split",
-        "a write lands in a region that does not have its key any more",
+        "a write is applied to a region that no longer owns its key",
     ),
 ];

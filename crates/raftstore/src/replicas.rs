@@ -1,4 +1,4 @@
-//! What a store has of its regions, read from its disk: for those who must find out what is left of a cluster.
+//! Lists the replicas on a store's disk. Recovery uses this to find out which data has survived.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,14 @@ use crate::{
     state::{self, ApplyState, PeerState},
 };
 
-/// Every peer that the store `own` has or had, in the order of their regions. The store may be at work meanwhile.
+/// Returns all current and destroyed peers of the store `own`, ordered by region ID. It is safe to
+/// call while the store is running.
 ///
 /// # Errors
-/// The engine or the log failed, or is damaged.
+/// Returns an error if the engine or the Raft log fails or is corrupt.
 pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<Replica>> {
-    // The log comes first: it never begins after what is applied later, unless a snapshot is being installed.
+    // Read the log first. Its base index then exceeds the applied index read below only if a
+    // snapshot is being installed.
     let mut logs = BTreeMap::new();
     for region in log.regions() {
         logs.insert(region, ends(log, region)?);
@@ -39,14 +41,14 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<
     Ok(replicas)
 }
 
-/// The entry after which a region's log begins, and its last one.
+/// Returns the base index of a region's log and the position of its last entry.
 fn ends(log: &RaftLog, region: u64) -> Result<(u64, LogPoint)> {
     while let Some(bounds) = log.bounds(region) {
         match log.term(region, bounds.last_index) {
             Ok(term) => {
                 return Ok((bounds.base_index, LogPoint { term, index: bounds.last_index }));
             }
-            // It was compacted, or cut, since its bounds were read.
+            // The log was compacted or truncated after its bounds were read. Retry.
             Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {}
             Err(error) => return Err(error.into()),
         }

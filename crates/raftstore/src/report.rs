@@ -1,22 +1,22 @@
-//! What a store tells the scheduler of a region that it leads.
+//! The region heartbeat that a leader sends to the scheduler.
 
 use types::{Peer, Region};
 
-/// A region as its leader sees it.
+/// A region heartbeat: the state of a region as seen by its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionReport {
-    /// The region.
+    /// The region's metadata.
     pub region: Region,
-    /// The peer on this store, which leads.
+    /// The leader, which is the reporting store's peer.
     pub leader: Peer,
-    /// Since this term.
+    /// The leader's term.
     pub term: u64,
-    /// Members that were not heard of, and for how many ticks.
+    /// Unresponsive peers, each with the number of ticks since its last response.
     pub down_peers: Vec<(Peer, u64)>,
-    /// Members, learners among them, that lack what the log begins with, or are far behind.
+    /// Voters and learners that need a snapshot or lag far behind the leader.
     pub pending_peers: Vec<Peer>,
-    /// Bytes of keys and values, roughly; 0: not known yet.
+    /// The approximate size of the region's keys and values in bytes, or 0 if unknown.
     pub approximate_size: u64,
-    /// Keys, roughly; 0: not known yet.
+    /// The approximate number of keys, or 0 if unknown.
     pub approximate_keys: u64,
 }

@@ -7,101 +7,105 @@ use types::{
 
 use crate::command::SplitChild;
 
-/// Names a request that waits for its answer.
+/// Identifies a pending request, so that the driver can match the response to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// A request and where its sender believes the region to be.
+/// A request to a region, with the sender's routing information.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Its answer comes as [`Output::Reply`](crate::store::Output::Reply),
-    /// or [`Output::Read`](crate::store::Output::Read), with this.
+    /// Identifies the request in the resulting [`Output::Reply`](crate::store::Output::Reply) or
+    /// [`Output::Read`](crate::store::Output::Read).
     pub token: Token,
-    /// The region.
+    /// The target region.
     pub region_id: RegionId,
-    /// The region's epoch as the sender knows it.
+    /// The region epoch known to the sender.
     pub epoch: RegionEpoch,
-    /// The store that is meant; 0: whichever.
+    /// The target store, or 0 to skip the store ID check.
     pub store_id: StoreId,
-    /// What is wanted.
+    /// The requested operation.
     pub kind: RequestKind,
 }
 
-/// What is wanted.
+/// The operation that a request performs.
 #[derive(Clone, Debug)]
 pub enum RequestKind {
-    /// Replicate a command and apply it.
+    /// Replicates a command and applies it.
     Write {
-        /// The smallest key that the command touches, in stored form.
+        /// The smallest key that the command touches, encoded as in the engine.
         first: Bytes,
         /// The largest key that the command touches.
         last: Bytes,
         /// The encoded command.
         command: Bytes,
-        /// Set if the caller derived the command from data that it read while this peer led in that term
-        /// ([`PeerView::leads_in`](crate::PeerView::leads_in)). In any other term the peer returns `NotLeader`, because
-        /// another leader may have written since.
+        /// Set if the caller derived the command from data that it read while this peer was the
+        /// leader in the given term ([`PeerView::leader_term`](crate::PeerView::leader_term)). In
+        /// any other term the peer returns `NotLeader`, because another leader may have written
+        /// since.
         term: Option<u64>,
-        /// Whether the leader accepts the command at [`DiskRoom::Little`]. Deletions and commands that finish a
-        /// transaction are urgent.
+        /// Whether the leader accepts the command at [`DiskSpace::Low`]. Deletions and commands
+        /// that finish a transaction are urgent.
         is_urgent: bool,
     },
-    /// Let a read see everything that was written before.
+    /// Performs a ReadIndex, so that the read sees all previously acknowledged writes.
     Read {
-        /// Whether a follower may answer, after it has asked the leader.
+        /// Whether a follower may serve the read after getting a read index from the leader.
         replica_read: bool,
     },
-    /// Let a transaction that reads at a timestamp see everything that is ever committed at or below it, at any member. Who
-    /// asks the leader itself has seen to it already that nobody commits there any more who has not begun to.
+    /// Performs a ReadIndex on any replica for a transaction that reads at `ts`, so that it sees
+    /// every commit at or below `ts`. If the peer is the leader, the caller must already have
+    /// raised `max_ts` to `ts`.
     ReadAt {
-        /// The timestamp.
+        /// The transaction's read timestamp.
         ts: TimeStamp,
     },
-    /// Cut the region.
+    /// Splits the region at the given keys.
     Split {
-        /// The new regions, in the order of their keys.
+        /// The new regions, in key order.
         children: Vec<SplitChild>,
     },
-    /// Cut the region into halves, at a key that is yet to be found: it comes as
+    /// Splits the region in half. The store finds the middle key and emits it as
     /// [`Output::AskSplit`](crate::store::Output::AskSplit).
     SplitHalf,
-    /// Give these members these roles; none: they leave. One: a single step; several: through a joint state.
+    /// Changes the region's membership. One change is applied in a single step, and several use
+    /// joint consensus.
     ChangeMembers {
-        /// Roles and members.
+        /// The peers to change, each with its new role. `None` removes the peer.
         changes: Vec<(Option<PeerRole>, Member)>,
     },
-    /// Go on as the only voter of the region, since the majority is gone for good (`admin/force_leader.rs`). The request's epoch is
-    /// the one before.
+    /// Makes this store's peer the only voter of a region that has permanently lost its quorum
+    /// (`admin/force_leader.rs`). The request carries the region's current epoch.
     GoOnAlone {
-        /// The region as it is to be.
+        /// The desired state of the region after recovery.
         region: Region,
     },
-    /// Begin a region that nobody has any more, without data.
+    /// Creates an empty region for a range that has lost all of its replicas.
     BeginEmpty {
-        /// The region, with one peer.
+        /// The region to create. It must have exactly one peer.
         region: Region,
     },
-    /// Hand the leadership over.
+    /// Transfers the region's leadership.
     TransferLeader {
-        /// To this peer.
+        /// The peer that should become leader.
         to: PeerId,
     },
 }
 
-/// What a store's disk has room for.
+/// The free disk space level of a store, which determines the writes that its leaders accept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskRoom {
-    /// Nothing: leaders here take no writes.
+    /// The disk is full. Leaders reject all writes.
     None,
-    /// The ends of what is under way, and deletions.
+    /// The disk is almost full. Leaders accept only deletions and commands that finish a
+    /// transaction.
     Little,
-    /// Everything.
+    /// Leaders accept all writes.
     #[default]
     Enough,
 }
 
 impl RequestKind {
-    /// The free space that the leader needs to accept the request.
+    /// Returns the free space level that the leader needs to accept the request.
     pub(crate) fn required_space(&self) -> DiskRoom {
         match self {
             RequestKind::Write { is_urgent: false, .. } => DiskRoom::Enough,
@@ -111,21 +115,21 @@ impl RequestKind {
     }
 }
 
-/// What a request is answered.
+/// The response to a successful request.
 #[derive(Debug)]
 pub enum Response<A> {
-    /// A write was carried out.
+    /// The write was applied, with this result from the state machine.
     Written(A),
-    /// The region was changed; these are the ones that have come of it.
+    /// The admin command was applied and resulted in these regions.
     Changed(Vec<Region>),
-    /// It was begun.
+    /// The operation has started and completes asynchronously.
     Begun,
 }
 
-/// Why a request was rejected before it reached the Raft log.
+/// The reason why a request was rejected before it reached the Raft log.
 #[derive(Debug)]
 pub(crate) enum Rejection {
-    /// The caller gets this error.
+    /// The request failed with this region error, which is returned to the caller.
     Error(RegionError),
     /// The request's epoch is stale. The store adds the current regions to the error.
     StaleEpoch,

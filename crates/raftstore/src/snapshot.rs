@@ -1,9 +1,12 @@
-//! Region snapshots: files that hold the data of a region as of one applied entry.
+//! Region snapshots: files that hold the data of a region at one applied index.
 //!
-//! A file is a sequence of records of `types::codec`: a header (region, index, term), chunks of pairs, and an end with
-//! their number. It is written under a temporary name and renamed, so that a file that has its name is whole; its records
-//! are verified again when they are installed. Only one that was received has to outlive a crash, and is synced first. What travels in the Raft message is the [`Descriptor`]:
-//! the bytes of the file are carried beside it.
+//! A file is a sequence of `types::codec` records: a header (region, index, term), chunks of
+//! key/value pairs, and a trailer with the number of pairs. It is written under a temporary name
+//! and then renamed, so a file with its final name is complete. Records are verified when the
+//! snapshot is installed.
+//!
+//! Only received snapshots must survive a crash, so only they are fsynced. The Raft message carries
+//! just the [`Descriptor`], and the transport sends the file separately.
 
 mod transfer;
 
@@ -34,41 +37,42 @@ const HEADER: u8 = 0;
 const CHUNK: u8 = 1;
 const END: u8 = 2;
 
-/// Bytes of keys and values of a chunk, roughly.
+/// The target size of the keys and values in a chunk, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The largest record: a chunk whose last pair is as large as a pair may be.
+/// The maximum record size: a full chunk plus one pair of the maximum size.
 const RECORD_BYTES_MAX: usize = CHUNK_BYTES + types::limits::MESSAGE_BYTES_MAX;
 
-/// Pairs of one family, in the order of their keys.
+/// Key/value pairs of one column family, in key order.
 pub type Pairs = (Cf, Vec<(Bytes, Bytes)>);
 
-/// The data of a snapshot, piece by piece.
+/// Streams the data of a snapshot in chunks.
 pub trait SnapshotSource: fmt::Debug + Send {
-    /// The next pairs: those of a family follow each other, in the order of their keys. `None` after the last ones.
+    /// Returns the next chunk, or `None` at the end. The chunks of a column family are consecutive
+    /// and in key order.
     ///
     /// # Errors
-    /// The file is damaged, or can't be read.
+    /// Returns an error if the file is corrupt or cannot be read.
     fn next(&mut self) -> Result<Option<Pairs>>;
 
-    /// Below which timestamp versions may be missing.
+    /// Returns the GC safe point of the data. MVCC versions below it may be missing.
     fn safe_point(&self) -> TimeStamp {
         TimeStamp::ZERO
     }
 }
 
-/// What a snapshot is, without its data: the data of the Raft snapshot.
+/// The metadata of a snapshot. It is sent as the data of the Raft snapshot message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Descriptor {
-    /// The region as of the snapshot.
+    /// The region's metadata at the snapshot's index.
     pub region: Region,
-    /// Where it stands in the log.
+    /// The index and term of the last entry that the snapshot includes.
     pub applied: ApplyState,
-    /// Bytes of its file.
+    /// The size of the snapshot file in bytes.
     pub bytes: u64,
 }
 
 impl Descriptor {
-    /// As the data of a Raft snapshot.
+    /// Encodes the descriptor as the data of a Raft snapshot.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u64(self.applied.index).u64(self.applied.term).u64(self.bytes);
@@ -76,7 +80,7 @@ impl Descriptor {
         writer.finish().into()
     }
 
-    /// Reads what [`Descriptor::encode`] wrote.
+    /// Decodes the output of [`Descriptor::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Descriptor, DecodeError> {
         let mut reader = Reader::new(bytes);
         let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
@@ -85,7 +89,7 @@ impl Descriptor {
         reader.finish().map(|()| Descriptor { region, applied, bytes })
     }
 
-    /// The Raft snapshot that carries it.
+    /// Returns a Raft snapshot that carries this descriptor.
     pub fn to_raft(&self) -> Snapshot {
         let ApplyState { index, term } = self.applied;
         let meta = SnapshotMeta { index, term, conf: conf_of(&self.region) };
@@ -93,18 +97,18 @@ impl Descriptor {
     }
 }
 
-/// Where the files of snapshots lie.
+/// Manages the snapshot files in a store's snapshot directory.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// Numbers the files that are being received.
+    /// A counter that gives each incoming transfer a unique temporary file name.
     receiving: Arc<AtomicU64>,
 }
 
 impl Snapshots {
-    /// The snapshots in `dir`, which is created, durably, if it is missing. The folder above it is there. Files that a
-    /// crash has left half written are removed.
+    /// Opens the snapshot directory `dir`, and durably creates it if it is missing. The parent
+    /// directory must exist. Removes temporary files left by a crash.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path) -> Result<Snapshots> {
         let create = || {
             fs.create_dir_all(dir)?;
@@ -115,20 +119,21 @@ impl Snapshots {
         Ok(Snapshots { fs, dir: dir.to_owned(), receiving: Arc::default() })
     }
 
-    /// The file of a snapshot that was made here.
+    /// Returns the path of a snapshot that this store generated.
     pub fn made(&self, region: RegionId, applied: ApplyState) -> PathBuf {
         self.dir.join(FileName { was_received: false, region, applied }.to_string())
     }
 
-    /// The file of a snapshot that came from another store.
+    /// Returns the path of a snapshot received from another store.
     pub fn received(&self, region: RegionId, applied: ApplyState) -> PathBuf {
         self.dir.join(FileName { was_received: true, region, applied }.to_string())
     }
 
-    /// Makes the snapshot of a region from what the engine has now, and its file. `None`: the region is not here.
+    /// Generates a snapshot file from the region's current state in the engine. Returns `None` if
+    /// the region is not on this store.
     ///
     /// # Errors
-    /// The engine failed, or the disk.
+    /// Returns an error if reading the engine or writing the file fails.
     pub fn make(&self, engine: &dyn Engine, region: RegionId) -> Result<Option<Descriptor>> {
         let snapshot = engine.snapshot()?;
         let (Some(found), Some(applied)) =
@@ -147,7 +152,8 @@ impl Snapshots {
         let temporary = path.with_extension("tmp");
         let written = self.write(&*snapshot, &region, applied, &temporary);
         if written.is_err() {
-            // What can't be written needs no room. That it stays does no harm before the next start.
+            // Free the space of the partial file. If this fails too, the next startup removes the
+            // file.
             let _ = self.fs.remove(&temporary);
         }
         let bytes = written?;
@@ -155,7 +161,7 @@ impl Snapshots {
         Ok(Some(Descriptor { region, applied, bytes }))
     }
 
-    /// Writes a file. Returns its bytes.
+    /// Writes a snapshot file and returns its size in bytes.
     fn write(
         &self,
         snapshot: &dyn engine::Snapshot,
@@ -188,10 +194,10 @@ impl Snapshots {
         Ok(output.offset)
     }
 
-    /// The data of a snapshot that was received. Its first record says what it is.
+    /// Opens a received snapshot for reading, and checks that its header matches `descriptor`.
     ///
     /// # Errors
-    /// The file is missing, damaged or of another snapshot.
+    /// Returns an error if the file is missing or corrupt, or holds a different snapshot.
     pub fn source(&self, descriptor: &Descriptor) -> Result<Box<dyn SnapshotSource>> {
         let path = self.received(descriptor.region.id, descriptor.applied);
         let mut input = Input::begin(&*self.fs, &path)?;
@@ -199,7 +205,7 @@ impl Snapshots {
         let mut reader = Reader::new(&header);
         let parse = |reader: &mut Reader<'_>| {
             if reader.u8()? != HEADER {
-                return Err(DecodeError::Invalid("first record"));
+                return Err(DecodeError::Invalid("snapshot header"));
             }
             let applied = ApplyState { index: reader.u64()?, term: reader.u64()? };
             Ok((applied, get_region(reader)?, TimeStamp(reader.u64()?)))
@@ -207,12 +213,13 @@ impl Snapshots {
         let (applied, region, safe_point) =
             parse(&mut reader).map_err(|error| damaged(&path, error))?;
         if (applied, &region) != (descriptor.applied, &descriptor.region) {
-            return Err(damaged(&path, DecodeError::Invalid("it is another snapshot")));
+            return Err(damaged(&path, DecodeError::Invalid("snapshot header: region or index does not match the descriptor")));
         }
         Ok(Box::new(FileSource { input, pairs: 0, last: None, safe_point }))
     }
 
-    /// What the file of a received snapshot says it is; `None` if there is no such file.
+    /// Reads the descriptor of a received snapshot from its file. Returns `None` if the file does
+    /// not exist.
     pub fn find_received(
         &self,
         region: RegionId,
@@ -229,20 +236,21 @@ impl Snapshots {
         Ok(Some(Descriptor { region, applied, bytes }))
     }
 
-    /// Removes the files of snapshots of a region that were received and stand at `applied` or before: it is applied so
-    /// far, and takes none of them any more.
+    /// Deletes a region's received snapshots at or before `applied`. The peer has applied that
+    /// index, so it will never install them.
     pub fn forget_received(&self, region: RegionId, applied: ApplyState) -> Result<()> {
         self.remove_if(|file| {
             file.was_received && file.region == region && file.applied.index <= applied.index
         })
     }
 
-    /// Removes the file of a snapshot that was made here.
+    /// Deletes the file of a snapshot that this store generated.
     pub fn forget_made(&self, region: RegionId, applied: ApplyState) -> Result<()> {
         self.remove_if(|file| *file == FileName { was_received: false, region, applied })
     }
 
-    /// Removes all files but those of snapshots that were received and are `needed`: nobody knows of them after a start.
+    /// Deletes all snapshot files except the received snapshots in `needed`. Nothing refers to the
+    /// other files after a restart.
     pub(crate) fn remove_all_but(&self, needed: &BTreeSet<(RegionId, ApplyState)>) -> Result<()> {
         self.remove_if(|file| !(file.was_received && needed.contains(&(file.region, file.applied))))
     }
@@ -264,7 +272,7 @@ impl Snapshots {
     }
 }
 
-/// What the name of a file says.
+/// The components of a snapshot file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileName {
     was_received: bool,
@@ -281,7 +289,7 @@ impl fmt::Display for FileName {
 }
 
 impl FileName {
-    /// `None` if it is not the name of a whole snapshot.
+    /// Parses the file name in `path`. Returns `None` if it does not name a complete snapshot.
     fn parse(path: &Path) -> Option<FileName> {
         let name = path.file_name()?.to_str()?.strip_suffix(".snapshot")?;
         let mut parts = name.split('-');
@@ -296,7 +304,7 @@ impl FileName {
     }
 }
 
-/// Pairs of one column family, being put together.
+/// Builds a chunk record from pairs of one column family.
 struct Chunk {
     cf: Cf,
     pairs: Writer,
@@ -326,7 +334,7 @@ impl Chunk {
     }
 }
 
-/// A file being written.
+/// Writes records to a snapshot file.
 struct Output<'a> {
     path: &'a Path,
     file: Arc<dyn File>,
@@ -353,7 +361,7 @@ impl<'a> Output<'a> {
     }
 }
 
-/// A file being read.
+/// Reads records from a snapshot file.
 #[derive(Debug)]
 struct Input {
     path: PathBuf,
@@ -373,15 +381,15 @@ impl Input {
         Ok(Input { path: path.to_owned(), file, offset: 0, len })
     }
 
-    /// The payload of the next record.
+    /// Reads the next record and returns its payload.
     fn record(&mut self) -> Result<Bytes> {
         let mut frame = [0; 4];
         self.read(&mut frame)?;
         let len = u32::from_be_bytes(frame) as usize;
         if RECORD_BYTES_MAX < len {
-            return Err(damaged(&self.path, DecodeError::Invalid("length of a record")));
+            return Err(damaged(&self.path, DecodeError::Invalid("record length")));
         }
-        // The length counts the version, which is the last byte of the header.
+        // The length includes the version byte, which is the last byte of the record header.
         let mut bytes = vec![0; RECORD_HEADER - 1 + len];
         self.read(&mut bytes)?;
         let (_, payload, read) =
@@ -393,18 +401,18 @@ impl Input {
 
     fn read(&self, bytes: &mut [u8]) -> Result<()> {
         if self.len < self.offset + bytes.len() as u64 {
-            return Err(damaged(&self.path, DecodeError::Invalid("end of file")));
+            return Err(damaged(&self.path, DecodeError::Invalid("record: unexpected end of file")));
         }
         self.file.read_exact_at(bytes, self.offset).map_err(|error| io(&self.path, error))
     }
 }
 
-/// The chunks of a file.
+/// A [`SnapshotSource`] that reads from a snapshot file.
 #[derive(Debug)]
 struct FileSource {
     input: Input,
     pairs: u64,
-    /// Where the last one was.
+    /// The column family and key of the previous pair, used to verify the key order.
     last: Option<(Cf, Bytes)>,
     safe_point: TimeStamp,
 }
@@ -419,21 +427,21 @@ impl SnapshotSource for FileSource {
         let mut reader = Reader::new(&payload);
         let parsed = (|| match reader.u8()? {
             CHUNK => {
-                let cf = Cf::from_byte(reader.u8()?).ok_or(DecodeError::Invalid("family"))?;
+                let cf = Cf::from_byte(reader.u8()?).ok_or(DecodeError::Invalid("column family"))?;
                 let count = reader.u32()?;
                 let mut pairs = Vec::new();
                 for _ in 0..count {
                     let (key, value) = (reader.owned()?, reader.owned()?);
                     let last = self.last.replace((cf, key.clone()));
                     if last.is_some_and(|last| (cf, &key) <= (last.0, &last.1)) {
-                        return Err(DecodeError::Invalid("order of keys"));
+                        return Err(DecodeError::Invalid("key order"));
                     }
                     pairs.push((key, value));
                 }
                 reader.finish().map(|()| Some((cf, pairs)))
             }
             END if reader.u64()? == self.pairs => Ok(None),
-            END => Err(DecodeError::Invalid("number of pairs")),
+            END => Err(DecodeError::Invalid("key count")),
             _ => Err(DecodeError::NewerKind("a record")),
         })()
         .map_err(|error| damaged(&self.input.path, error))?;
@@ -444,7 +452,7 @@ impl SnapshotSource for FileSource {
 
 fn io(path: &Path, error: std::io::Error) -> Error {
     Error::Engine(engine::Error::Io {
-        operation: "use of a snapshot",
+        operation: "snapshot I/O",
         path: path.to_owned(),
         source: Arc::new(error),
     })

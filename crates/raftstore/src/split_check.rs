@@ -1,40 +1,44 @@
-//! How large a region is, and where it should be cut.
+//! Split checks: measures the size of a region and finds split keys.
 //!
-//! [`check`] is a job for somebody who may read a lot. Small regions are read whole. Of a larger one the beginning is
-//! read, and the engine says roughly how much there is: only if that comes near to what a region may have, everything is
-//! read, and keys are found at which it is cut into pieces of the size that a region should have.
+//! [`check`] can scan a lot of data, so it runs as a background job. It scans a small region
+//! completely. For a larger region it scans the start and then asks the engine for a size estimate.
+//! It scans the rest only if the estimate is close to the limits, and picks split keys that yield
+//! regions of the target size.
 //!
-//! A cut never separates what belongs together: in [`KeyForm::Encoded`] all versions of a user key, in all families.
+//! With [`KeyEncoding::Encoded`], a split never separates the MVCC versions of a user key, in any
+//! column family.
 
 use engine::{Engine, Family, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, RegionEpoch, RegionId, key};
 
 use crate::error::Result;
 
-/// Bytes that are read before the engine is asked how much there is: it takes longer to answer than that.
+/// The bytes to scan before asking the engine for a size estimate. An estimate costs more than a
+/// scan of this size.
 const LOOK_BYTES: u64 = 1 << 20;
 
-/// Bytes that are read of one moment of the data. Each keeps what was in memory then, however much has been written since.
+/// The bytes to scan from one engine snapshot before taking a new one. A snapshot pins in-memory
+/// data, regardless of how much is written after it.
 const MOMENT_BYTES: u64 = if cfg!(test) { 50 } else { 8 << 20 };
 
-/// The most keys of one split. What is left is split again.
+/// The maximum number of split keys per check. A later check splits the remainder.
 const SPLIT_KEYS_MAX: usize = 32;
 
-/// When a region is too large, and what it is cut into.
+/// The thresholds at which a region is split, and the target size of the resulting regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SplitLimits {
-    /// A region with so many bytes of keys and values is cut,
+    /// The size of keys and values, in bytes, at which a region is split.
     pub max_bytes: u64,
-    /// into pieces of about so many.
+    /// The target size of each resulting region, in bytes.
     pub split_bytes: u64,
-    /// A region with so many keys is cut,
+    /// The number of keys at which a region is split.
     pub max_keys: u64,
-    /// into pieces of about so many.
+    /// The target number of keys in each resulting region.
     pub split_keys: u64,
 }
 
 impl Default for SplitLimits {
-    /// TiKV's.
+    /// Returns TiKV's default limits.
     fn default() -> SplitLimits {
         SplitLimits {
             max_bytes: 144 << 20,
@@ -45,53 +49,55 @@ impl Default for SplitLimits {
     }
 }
 
-/// How keys are stored.
+/// The encoding of keys in the engine, which determines the valid split keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyForm {
-    /// As users give them; a region may be cut at any of them.
+    /// Keys are stored unmodified, and any key is a valid split key.
     Raw,
-    /// Memcomparable, perhaps with a timestamp behind it, at which a region is never cut.
+    /// Keys are memcomparable-encoded and may have a timestamp suffix. A split key never includes
+    /// the suffix.
     Encoded,
 }
 
-/// What is to be found out.
+/// The kind of split check to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitAim {
-    /// Whether the region is too large, and where it is to be cut then ([`check`]).
+    /// Checks the region against the limits, and finds split keys if it exceeds them ([`check`]).
     Limits,
-    /// Where its middle is ([`halve`]).
+    /// Finds the region's middle key ([`halve`]).
     Half,
 }
 
-/// What a look at a region has found.
+/// The result of a split check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SplitCheck {
-    /// Bytes of keys and values, roughly; 0: not known, or none.
+    /// The approximate size of keys and values in bytes, or 0 if the region is empty or was not
+    /// measured.
     pub size: u64,
-    /// Keys, roughly; 0: not known, or none.
+    /// The approximate number of keys, or 0 if the region is empty or was not measured.
     pub keys: u64,
-    /// Where the region is to be cut: ascending, strictly inside of it.
+    /// The split keys, in ascending order and strictly inside the region.
     pub split_keys: Vec<Bytes>,
 }
 
-/// A look at a region, as a job for somebody who may wait.
+/// A split check to run on a background thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitJob {
-    /// The region.
+    /// The region to check.
     pub region_id: RegionId,
-    /// Its epoch.
+    /// The region's epoch when the check was scheduled.
     pub epoch: RegionEpoch,
-    /// Its range.
+    /// The region's key range.
     pub range: KeyRange,
-    /// What is wanted.
+    /// The kind of check.
     pub aim: SplitAim,
 }
 
 impl SplitJob {
-    /// Does it.
+    /// Runs the split check.
     ///
     /// # Errors
-    /// The engine failed.
+    /// Returns an error if the engine fails.
     pub fn run(
         &self,
         engine: &dyn Engine,
@@ -105,10 +111,10 @@ impl SplitJob {
     }
 }
 
-/// How much lies in `range`, and where it is to be cut if that is more than `limits` allow.
+/// Measures the data in `range`, and finds split keys if it exceeds `limits`.
 ///
 /// # Errors
-/// The engine failed.
+/// Returns an error if the engine fails.
 pub fn check(
     engine: &dyn Engine,
     range: &KeyRange,
@@ -122,7 +128,8 @@ pub fn check(
         if next_moment <= cutter.size && unit(key, form) != cutter.last {
             next_moment = cutter.size + MOMENT_BYTES;
             let rest = KeyRange::new(Bytes::copy_from_slice(key), range.end.clone());
-            // A cursor has a block of every table in memory: never two of them.
+            // A cursor holds one block of every SST in memory, so drop the old one before opening
+            // the next.
             drop(cursor);
             cursor = Cursor::new(&*engine.snapshot()?, &rest)?;
             continue;
@@ -138,7 +145,7 @@ pub fn check(
             let size = size.max(cutter.size);
             let keys =
                 (u128::from(cutter.keys) * u128::from(size) / u128::from(cutter.size)) as u64;
-            // An estimate may be wrong by a third (engine contract).
+            // The engine contract allows an estimate to be off by a third.
             if size < limits.max_bytes / 3 * 2 && keys < limits.max_keys / 3 * 2 {
                 return Ok(SplitCheck { size, keys, split_keys: Vec::new() });
             }
@@ -147,12 +154,12 @@ pub fn check(
     Ok(cutter.finish())
 }
 
-/// A key that cuts `range` into halves, if there is one. Says nothing of the size.
+/// Finds a key that splits `range` in half, if there is one. Does not measure the size.
 ///
 /// # Errors
-/// The engine failed.
+/// Returns an error if the engine fails.
 pub fn halve(engine: &dyn Engine, range: &KeyRange, form: KeyForm) -> Result<SplitCheck> {
-    // The family that has most of it decides.
+    // Use the middle key of the column family that holds the most data in the range.
     let mut largest = (0, Family::Default);
     for cf in [Cf::Default, Cf::Write] {
         let size = engine.approximate_size(Family::from(cf), range)?;
@@ -169,7 +176,8 @@ pub fn halve(engine: &dyn Engine, range: &KeyRange, form: KeyForm) -> Result<Spl
     Ok(SplitCheck { split_keys, ..SplitCheck::default() })
 }
 
-/// What of a stored key a region may be cut at.
+/// Returns the prefix of a stored key that can serve as a split key, which excludes any timestamp
+/// suffix.
 fn unit(stored: &[u8], form: KeyForm) -> &[u8] {
     match form {
         KeyForm::Raw => stored,
@@ -177,18 +185,18 @@ fn unit(stored: &[u8], form: KeyForm) -> &[u8] {
     }
 }
 
-/// Finds the cuts while pairs go by.
+/// Picks split keys during a scan of a region's pairs.
 struct Cutter<'a> {
     range: &'a KeyRange,
     limits: &'a SplitLimits,
     form: KeyForm,
-    /// The key that the last pair belongs to.
+    /// The previous pair's key, without its timestamp suffix.
     last: Vec<u8>,
     size: u64,
     keys: u64,
-    /// Of the piece that is not cut off yet.
+    /// The bytes and keys since the last split key.
     piece: (u64, u64),
-    /// Of the piece before it.
+    /// The bytes and keys of the segment that ends at the last split key.
     before: (u64, u64),
     cuts: Vec<Bytes>,
 }
@@ -225,7 +233,7 @@ impl<'a> Cutter<'a> {
     fn finish(mut self) -> SplitCheck {
         let SplitLimits { max_bytes, max_keys, .. } = *self.limits;
         let is_large = |size, keys| max_bytes <= size || max_keys <= keys;
-        // A last piece that is too small stays with the one before it. For a region that is not too large, that is all.
+        // Drop the last split key if the final two segments fit in one region.
         let (piece, before) = (self.piece, self.before);
         if !is_large(piece.0 + before.0, piece.1 + before.1) {
             self.cuts.pop();
@@ -237,9 +245,9 @@ impl<'a> Cutter<'a> {
     }
 }
 
-/// The pairs of all families of a range, in the order of their keys.
+/// Iterates over a range in all column families, merged in key order.
 struct Cursor {
-    /// Those that have pairs left.
+    /// The iterators that are not exhausted.
     iters: Vec<Box<dyn Iter>>,
 }
 
@@ -255,12 +263,12 @@ impl Cursor {
         Ok(Cursor { iters })
     }
 
-    /// Which one comes next.
+    /// Returns the index of the iterator with the smallest key.
     fn at(&self) -> Option<usize> {
         (0..self.iters.len()).min_by(|a, b| self.iters[*a].key().cmp(self.iters[*b].key()))
     }
 
-    /// The key of the current pair, and its bytes with those of the value.
+    /// Returns the current key, and the combined size of the key and its value.
     fn pair(&self) -> Option<(&[u8], u64)> {
         let iter = &self.iters[self.at()?];
         Some((iter.key(), (iter.key().len() + iter.value().len()) as u64))

@@ -1,11 +1,12 @@
-//! What a store knows durably of its regions, as it lies in [`Family::Meta`].
+//! Persistent region metadata, stored in the [`Family::Meta`] column family.
 //!
-//! Keys are `region id u64 | kind u8`; region 0 does not exist, its keys hold what concerns the whole store (`storage`).
-//! Values are records of `types::codec` (length, CRC32C, version); docs/formats.md describes every byte.
+//! Keys are `region id u64 | kind u8`. Region ID 0 is reserved for store-wide records, which
+//! `storage` manages. Values are `types::codec` records (length, CRC32C, version). docs/formats.md
+//! specifies the format.
 //!
-//! Both records of a region are written in the batch of the data that they speak of, so that they are never ahead of it
-//! and never behind. The log beside them (`raft_log`) has a base of its own; what lies between the two is
-//! applied again at a start.
+//! A region's state and apply state are written in the same batch as the data that they describe,
+//! so they are always consistent with it. The Raft log (`raft_log`) is stored separately and has
+//! its own base index. On startup, the entries after the applied index are replayed.
 
 use engine::{Family, Snapshot, WriteBatch};
 use raft::ConfState;
@@ -15,87 +16,90 @@ use types::{
     key,
 };
 
-/// The version of every record here.
+/// The format version of all records in this module.
 const VERSION: u8 = 1;
 
-/// Kinds of region keys.
+/// The record kinds, used as the last byte of a key.
 const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
 
-/// Index and term at which the log of every new group begins. Above 0, so that a peer that was not there from the
-/// beginning begins with a snapshot, which says who the members are; 5 is the course's number.
+/// The initial log index of a new Raft group. It is above 0, so that a peer added later must start
+/// from a snapshot, which includes the membership. The value 5 matches the TinyKV course.
 pub const FIRST_INDEX: u64 = 5;
-/// See [`FIRST_INDEX`].
+/// The initial term of a new Raft group. See [`FIRST_INDEX`].
 pub const FIRST_TERM: u64 = 5;
 
-/// What a store's peer of a region does.
+/// The persistent state of a store's peer of a region.
 ///
-/// That a peer is replacing its data by a snapshot is no state of its own: the log begins after what is applied then,
-/// and the file of the snapshot is there until the engine has it (`store/open.rs`).
+/// There is no state for installing a snapshot. During an installation the log starts after the
+/// applied index, and the snapshot file is kept until its data is durable in the engine
+/// (`store/open.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PeerState {
-    /// Serves.
+    /// The peer exists on this store.
     #[default]
     Normal,
-    /// Was destroyed here. The region is the last one known, with the peer that lived here.
+    /// The peer was destroyed. The record keeps the last known region, including the destroyed
+    /// peer.
     Tombstone,
 }
 
-/// What a store knows durably of one region.
+/// The persistent state of one region on a store, like TiKV's `RegionLocalState`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionState {
-    /// What the peer on this store does.
+    /// The state of this store's peer.
     pub state: PeerState,
-    /// The region.
+    /// The region's metadata.
     pub region: Region,
 }
 
 impl RegionState {
-    /// Whether `peer` is gone from this store for good: this is its tombstone, or that of a later one.
+    /// Returns whether this is a tombstone for `peer` or for a newer peer on `store`. If so, `peer`
+    /// must never be recreated.
     pub fn buries(&self, peer: PeerId, store: StoreId) -> bool {
         let buried = self.region.peer_on(store);
         self.state == PeerState::Tombstone && buried.is_some_and(|buried| peer <= buried.id)
     }
 }
 
-/// How far a region's log is applied on this store.
+/// The position of the last log entry that a region has applied on this store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ApplyState {
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     pub index: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: u64,
 }
 
 impl ApplyState {
-    /// The state of a new group.
+    /// The apply state of a new Raft group.
     pub const FIRST: ApplyState = ApplyState { index: FIRST_INDEX, term: FIRST_TERM };
 }
 
-/// Adds the state of a region to `batch`.
+/// Writes a region's state to `batch`.
 pub fn put_region_state(batch: &mut WriteBatch, state: &RegionState) {
     let meta_key = meta_key(state.region.id, REGION_STATE);
     batch.put(Family::Meta, meta_key, encode_region_state(state));
 }
 
-/// Adds to `batch` that nothing is known of a region.
+/// Deletes a region's state in `batch`.
 pub fn delete_region_state(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Family::Meta, meta_key(region, REGION_STATE));
 }
 
-/// Adds how far a region is applied to `batch`.
+/// Writes a region's apply state to `batch`.
 pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplyState) {
     let payload = Writer::new().u64(state.index).u64(state.term).finish();
     batch.put(Family::Meta, meta_key(region, APPLY_STATE), record(&payload));
 }
 
-/// Adds to `batch` that nothing is applied: the region is no longer here.
+/// Deletes a region's apply state in `batch`, which marks the region's data as removed.
 pub fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Family::Meta, meta_key(region, APPLY_STATE));
 }
 
-/// The state of a region; `None` if nothing was ever written of it.
+/// Reads a region's state. Returns `None` if the store has no record of the region.
 pub fn region_state(
     snapshot: &dyn Snapshot,
     region: RegionId,
@@ -103,7 +107,7 @@ pub fn region_state(
     read(snapshot, &meta_key(region, REGION_STATE), decode_region_state)
 }
 
-/// How far a region is applied; `None` if it never was.
+/// Reads a region's apply state. Returns `None` if the region has none.
 pub fn apply_state(
     snapshot: &dyn Snapshot,
     region: RegionId,
@@ -115,24 +119,25 @@ pub fn apply_state(
     })
 }
 
-/// Adds to `batch` that versions of a region may have been removed which reads below `safe_point` would need.
+/// Writes a region's GC safe point to `batch`. Reads below `safe_point` may miss garbage-collected
+/// versions.
 pub fn put_safe_point(batch: &mut WriteBatch, region: RegionId, safe_point: TimeStamp) {
     let payload = Writer::new().u64(safe_point.0).finish();
     batch.put(Family::Meta, meta_key(region, SAFE_POINT), record(&payload));
 }
 
-/// Adds to `batch` that there is nothing of which versions were removed.
+/// Deletes a region's GC safe point in `batch`.
 pub fn delete_safe_point(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Family::Meta, meta_key(region, SAFE_POINT));
 }
 
-/// Below which timestamp versions of a region may have been removed; zero: none was.
+/// Reads a region's GC safe point. Returns zero if GC has not removed any versions.
 pub fn safe_point(snapshot: &dyn Snapshot, region: RegionId) -> Result<TimeStamp, engine::Error> {
     let found = read(snapshot, &meta_key(region, SAFE_POINT), decode_safe_point)?;
     Ok(found.unwrap_or(TimeStamp::ZERO))
 }
 
-/// The largest safe point of all regions.
+/// Returns the highest GC safe point of all regions.
 pub fn newest_safe_point(snapshot: &dyn Snapshot) -> Result<TimeStamp, engine::Error> {
     let mut newest = TimeStamp::ZERO;
     let mut iter = snapshot.iter(Family::Meta, &KeyRange::new(meta_key(RegionId(1), 0), ""))?;
@@ -154,7 +159,7 @@ fn decode_safe_point(bytes: &[u8]) -> Result<TimeStamp, DecodeError> {
     reader.finish().map(|()| safe_point)
 }
 
-/// The states of all regions, tombstones included, in the order of their ids.
+/// Returns the states of all regions, including tombstones, ordered by region ID.
 pub fn region_states(snapshot: &dyn Snapshot) -> Result<Vec<RegionState>, engine::Error> {
     let mut states = Vec::new();
     let mut iter = snapshot.iter(Family::Meta, &KeyRange::new(meta_key(RegionId(1), 0), ""))?;
@@ -170,31 +175,32 @@ pub fn region_states(snapshot: &dyn Snapshot) -> Result<Vec<RegionState>, engine
     Ok(states)
 }
 
-/// The key of a record in [`Family::Meta`].
+/// Returns the key of a record in [`Family::Meta`].
 pub fn meta_key(region: RegionId, kind: u8) -> Bytes {
     Writer::new().u64(region.0).u8(kind).finish().into()
 }
 
-/// `payload` as a record.
+/// Encodes `payload` as a checksummed record.
 pub fn record(payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     codec::put_record(&mut out, VERSION, payload);
     out
 }
 
-/// The payload of the one record that `bytes` are.
+/// Verifies that `bytes` is exactly one valid record, and returns a reader over its payload.
 pub fn payload(bytes: &[u8]) -> Result<Reader<'_>, DecodeError> {
     let (version, payload, read) = codec::get_record(bytes)?;
     if version != VERSION {
         return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
     }
     if read != bytes.len() {
-        return Err(DecodeError::Invalid("end of record: bytes are left over"));
+        return Err(DecodeError::Invalid("record: trailing bytes"));
     }
     Ok(Reader::new(payload))
 }
 
-/// The record at `meta_key`, decoded; damage is an error that names the key.
+/// Reads and decodes the record at `meta_key`. If the record is corrupt, the error includes the
+/// key.
 pub fn read<T>(
     snapshot: &dyn Snapshot,
     meta_key: &[u8],
@@ -206,7 +212,7 @@ pub fn read<T>(
 
 fn damaged(meta_key: &[u8], error: DecodeError) -> engine::Error {
     let detail = format!("key {}: {error}", key::display(meta_key));
-    engine::Error::unreadable("store meta data", detail, &error)
+    engine::Error::unreadable("store metadata", detail, &error)
 }
 
 fn split_meta_key(meta_key: &[u8]) -> Option<(RegionId, u8)> {
@@ -238,17 +244,17 @@ fn decode_region_state(bytes: &[u8]) -> Result<RegionState, DecodeError> {
     reader.finish().map(|()| state)
 }
 
-/// Appends a region to a record or a message.
+/// Encodes a region into `writer`.
 pub(crate) fn put_region(writer: &mut Writer, region: &Region) {
     writer.u64(region.id.0).bytes(&region.range.start).bytes(&region.range.end);
     writer.u64(region.epoch.conf_ver).u64(region.epoch.version);
-    writer.u32(u32::try_from(region.peers.len()).expect("a region has few peers"));
+    writer.u32(u32::try_from(region.peers.len()).expect("peer count should fit in u32"));
     for peer in &region.peers {
         put_peer(writer, peer);
     }
 }
 
-/// Reads what [`put_region`] wrote.
+/// Decodes a region written by [`put_region`].
 pub(crate) fn get_region(reader: &mut Reader<'_>) -> Result<Region, DecodeError> {
     let id = RegionId(reader.u64()?);
     let range = KeyRange { start: reader.owned()?, end: reader.owned()? };
@@ -272,10 +278,11 @@ pub(crate) fn get_peer(reader: &mut Reader<'_>) -> Result<Peer, DecodeError> {
     })
 }
 
-/// The members of the Raft group, as the region's peers say.
+/// Returns the Raft configuration that corresponds to the roles of a region's peers.
 ///
-/// In a joint state a voter is in both sets, an incoming voter in the new one, a demoting voter in the old one and a
-/// learner afterwards; nobody leaves a joint state to be gone ([`role_of`] says why that is enough).
+/// In a joint configuration, a voter is in both voter sets and an incoming voter is only in the new
+/// set. A demoting voter is only in the old set and becomes a learner afterwards. Leaving a joint
+/// configuration never removes a peer (see [`role_of`]).
 pub(crate) fn conf_of(region: &Region) -> ConfState {
     let mut conf = ConfState::default();
     let is_joint = region
@@ -305,10 +312,11 @@ pub(crate) fn conf_of(region: &Region) -> ConfState {
     conf
 }
 
-/// The role of member `id` in `conf`; `None` if it is in none of its sets.
+/// Returns the role of peer `id` in `conf`, or `None` if it is not a member.
 ///
-/// A member that votes in the old set only and is not to become a learner has no role that a region can say: a joint
-/// change that removes a voter outright is refused before it is proposed. It is demoted, and removed as a learner.
+/// No role represents a peer that is only in the old voter set and does not become a learner. The
+/// leader therefore rejects a joint change that removes a voter. The voter must be demoted first
+/// and then removed as a learner.
 pub(crate) fn role_of(conf: &ConfState, id: u64) -> Option<PeerRole> {
     let incoming = conf.voters.contains(&id);
     let outgoing = conf.voters_outgoing.contains(&id);

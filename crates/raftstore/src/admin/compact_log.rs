@@ -12,9 +12,12 @@ use crate::{
     store::AfterSync,
 };
 
-/// Has the log of a region compacted if it has many entries, or large ones. Followers that are a little behind are spared.
-/// One that answers, and needs more than that, gets a snapshot or just had one: it would need another, so that the log may
-/// grow until it is as large as the region.
+/// Proposes a log compaction if the region's log has too many entries or bytes. Entries that
+/// slightly lagging followers need are retained.
+///
+/// A responsive follower that lags further is probably receiving a snapshot or has just installed
+/// one. Compaction would force another snapshot, so it is postponed until the log is as large as
+/// the region.
 pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Peer) {
     let region = peer.region_id().0;
     let Some(bounds) = log.bounds(region) else { return };
@@ -47,13 +50,14 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
     }
 }
 
-/// Applies the command, which changes nothing in the engine.
+/// Applies a CompactLog command. It writes nothing to the engine, and only emits an effect for the
+/// store.
 pub(crate) fn apply<A>(known: &AppliedRegion, index: u64, effects: &mut Vec<Effect>) -> Outcome<A> {
     effects.push(Effect::CompactLog { index: index.min(known.applied.index) });
     Outcome::Changed(Vec::new())
 }
 
-/// Schedules the truncation for after the next engine sync.
+/// Schedules the log truncation to run after the next engine fsync.
 pub(crate) fn post_apply(
     log: &RaftLog,
     region_id: RegionId,

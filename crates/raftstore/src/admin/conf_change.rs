@@ -18,13 +18,17 @@ use crate::{
 };
 
 impl Peer {
-    /// Proposes that the members become `changes`: who is named there has that role afterwards, or is gone.
+    /// Proposes a conf change that gives each peer in `changes` its new role, or removes it if the
+    /// role is `None`.
     ///
-    /// A voter without members and log promises nothing, so that a group could be stranded whose majority has none. Who
-    /// is to vote is therefore a learner first, until it has what the log begins with; a single change that asks for a
-    /// new voter adds the learner, and promotes it when it is asked for again. Nobody becomes a voter of whom nothing was heard
-    /// for `silence` ticks, or whose store is not one that this store `hears`: the group may need the vote of a store that is
-    /// gone. The ticks alone do not tell, since they stand still while the region sleeps.
+    /// A voter with no configuration and no log cannot help form a quorum, so a majority of such
+    /// voters would stall the group. A new voter therefore joins as a learner, and stays one until
+    /// it no longer needs a snapshot. A single change that asks for a new voter adds a learner, and
+    /// repeating the request promotes it.
+    ///
+    /// A learner is not promoted if it has not responded for `timeout` ticks or if `is_reachable`
+    /// returns false for its store, because the quorum could then depend on a dead store. The tick
+    /// count alone is not enough, because it does not advance while the region hibernates.
     pub(crate) fn propose_conf_change(
         &mut self,
         epoch: RegionEpoch,
@@ -36,6 +40,7 @@ impl Peer {
         self.check_leads_at(epoch)?;
         let mut singles = Vec::new();
         for (role, member) in changes {
+            let (id, store) = (member.id, member.store_id);
             let kind = match role {
                 Some(PeerRole::Learner) => ConfChangeKind::AddLearner,
                 Some(_) if self.may_vote(member, silence, &hears) => ConfChangeKind::AddVoter,
@@ -43,24 +48,29 @@ impl Peer {
                     ConfChangeKind::AddLearner
                 }
                 Some(_) if self.find_member(member).is_none() => {
-                    let reason = "who is to vote after a joint change is a learner before";
-                    return Err(self.invalid(reason).into());
+                    let reason =
+                        format!("cannot add voter {id} in a joint change: add it as a learner first");
+                    return Err(self.invalid(&reason).into());
                 }
                 Some(_) => {
-                    let reason = "who is to vote has not caught up yet, or is silent";
-                    return Err(self.busy(reason).into());
+                    let reason = format!("cannot promote peer {id}: it is lagging or unreachable");
+                    return Err(self.busy(&reason).into());
                 }
                 None => ConfChangeKind::Remove,
             };
             let votes = self.find_member(member).is_some_and(|peer| peer.role != PeerRole::Learner);
             if kind == ConfChangeKind::Remove && votes && 1 < changes.len() {
-                let reason = "a voter is demoted by a joint change, and removed as a learner";
-                return Err(self.invalid(reason).into());
+                let reason = format!(
+                    "cannot remove voter {id} in a joint change: demote it to a learner first"
+                );
+                return Err(self.invalid(&reason).into());
             }
             let neighbour = self.region.peer_on(member.store_id);
             if kind != ConfChangeKind::Remove && neighbour.is_some_and(|peer| peer.id != member.id)
             {
-                return Err(self.invalid("the store has a peer of the region").into());
+                let reason =
+                    format!("cannot add peer {id}: store {store} already has a peer of the region");
+                return Err(self.invalid(&reason).into());
             }
             singles.push(ConfChangeSingle { kind, id: member.id.0 });
         }
@@ -75,7 +85,8 @@ impl Peer {
         self.region.peers.iter().find(|peer| peer.id == member.id)
     }
 
-    /// Whether a member votes, or is there and has what the log begins with: then the log can bring it the rest.
+    /// Returns whether a peer can be a voter. It must not need a snapshot, and it must be either a
+    /// voter already or responsive.
     fn may_vote(&self, member: &Member, silence: u64, hears: impl Fn(StoreId) -> bool) -> bool {
         let status = self.node.status();
         let votes = self.find_member(member).map(|peer| peer.role != PeerRole::Learner);
@@ -98,7 +109,7 @@ impl<M: Machine> Applier<M> {
     ) -> Result<Outcome<M::Answer>> {
         let region_id = known.region.id;
         let context = if change.context.is_empty() {
-            // The leader leaves a joint state by itself.
+            // An empty context marks the leader's automatic change to leave a joint configuration.
             EpochAndPeers { epoch: known.region.epoch, peers: Vec::new() }
         } else {
             EpochAndPeers::decode(&change.context)
@@ -117,7 +128,7 @@ impl<M: Machine> Applier<M> {
             Ok(next) => next,
             Err(reason) => return reject(Outcome::Refused(reason), effects),
         };
-        // The tombstone remembers who lived here.
+        // Save this store's peer, because the tombstone must record it if the change removes it.
         let old_own = known.region.peers.iter().find(|peer| peer.id == known.peer_id).copied();
         known.change(conf, region.clone());
         if region.peers.iter().any(|peer| peer.id == known.peer_id) {
@@ -125,7 +136,8 @@ impl<M: Machine> Applier<M> {
         } else if mutant!("tombstone_is_written_late") {
             known.is_removed = true;
         } else {
-            // In the same batch, so that no restart brings the peer back (tikv#1262).
+            // Write the tombstone in the same batch, so that a restart cannot revive the peer
+            // (tikv#1262).
             known.is_removed = true;
             let mut gone = Region::clone(&region);
             gone.peers.extend(old_own);
@@ -138,7 +150,8 @@ impl<M: Machine> Applier<M> {
     }
 }
 
-/// The configuration and the region after `change`, or the reason why the change is invalid.
+/// Returns the configuration and the region after `change`, or the reason why the change is
+/// invalid.
 fn next_members(
     known: &AppliedRegion,
     change: &ConfChange,
@@ -163,10 +176,10 @@ fn next_members(
     stores.sort_unstable();
     stores.dedup();
     if stores.len() != peers.len() {
-        return Err("a store has one peer of a region");
+        return Err("conf change would place two peers on the same store");
     }
     if peers.len() != conf.members().len() {
-        return Err("a new member says where it is");
+        return Err("conf change adds a peer without a store ID");
     }
     let Region { id, range, epoch, .. } = &*known.region;
     let epoch = RegionEpoch { conf_ver: epoch.conf_ver + changed, ..*epoch };
@@ -182,11 +195,11 @@ impl Peer {
         region: &Arc<Region>,
         applied: u64,
     ) {
-        // Raft may have restored a snapshot meanwhile, which has a newer configuration.
+        // Skip the change if Raft has since restored a snapshot, which has a newer configuration.
         if self.node.first_index() <= applied {
             drop(self.node.apply_conf_change(change));
         } else {
-            sometimes!("store: a change of the members comes after a snapshot");
+            sometimes!("store: conf change is applied after a newer snapshot");
         }
         self.region = region.clone();
         self.addresses.retain(|id, _| region.peers.iter().all(|peer| peer.id != *id));

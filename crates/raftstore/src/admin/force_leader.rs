@@ -32,22 +32,22 @@ use crate::{
     store::{Store, initial_log},
 };
 
-/// Bytes of entries that are read in one chunk.
+/// The maximum bytes of log entries read at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// A stopped peer that waits for its log to be durable.
 #[derive(Debug)]
 pub(crate) struct PendingForceLeader {
     ticket: Ticket,
-    /// What is applied.
+    /// The peer's applied index when it was stopped.
     applied: u64,
-    /// How the region is to be.
+    /// The desired state of the region after recovery.
     wanted: Region,
 }
 
 impl<A> Store<A> {
-    /// Has the peer of a region go on alone: `wanted` is the region as it is to be, with this store's peer as its only voter.
-    /// Nothing happens if that is so already.
+    /// Starts force leader recovery for a region. `target` is the desired region, with this store's
+    /// peer as its only voter. Does nothing if the recovery is already in progress or complete.
     pub(crate) fn force_leader(&mut self, epoch: RegionEpoch, wanted: Region) -> Result<Admission> {
         let region_id = wanted.id;
         if self.force_leaders.contains_key(&region_id) {
@@ -66,17 +66,18 @@ impl<A> Store<A> {
             return Ok(Err(Rejection::StaleEpoch));
         }
         if !is_sole_voter(&wanted, peer.id) || wanted.epoch.conf_ver <= epoch.conf_ver {
-            let reason = "who goes on alone is the only voter, under a later epoch";
+            let reason = "cannot force leader: the target region must have a higher conf_ver and this peer as its only voter";
             return Ok(Err(peer.invalid(reason).into()));
         }
-        // A learner never hears that its leader is gone.
+        // A learner never campaigns, so it does not notice that its leader is lost.
         let is_led = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
         if is_led || !peer.lifecycle.is_active() {
-            let reason = "it has a leader, a snapshot is taking its place, or it is on its way out";
+            let reason = "cannot force leader: the peer has a leader, is installing a snapshot or is being removed";
             return Ok(Err(peer.busy(reason).into()));
         }
-        sometimes!("store: a region goes on without its majority");
-        // The log is durable up to here when this state is.
+        sometimes!("store: force leader recovers a region without a quorum");
+        // Rewrite the hard state to obtain a ticket. Once that ticket is durable, so is the whole
+        // log.
         let mut batch = LogBatch::new();
         let first = || HardState { term: FIRST_TERM, ..HardState::default() }.encode();
         batch.put_state(region_id.0, self.cx.log.state(region_id.0).unwrap_or_else(first));
@@ -89,32 +90,33 @@ impl<A> Store<A> {
         Ok(Ok(()))
     }
 
-    /// Begins a region that nobody has any more, without data.
+    /// Creates an empty region for a range that has lost all of its replicas.
     pub(crate) fn create_empty(&mut self, wanted: Region) -> Result<Admission> {
         let region_id = wanted.id;
         let refused = |reason: &str| {
             Ok(Err(RegionError::Invalid { region: region_id, reason: reason.to_owned() }.into()))
         };
-        let [own] = wanted.peers[..] else { return refused("a new region has one peer") };
+        let [own] = wanted.peers[..] else { return refused("cannot create empty region: it must have exactly one peer") };
         if own.store_id != self.cx.config.store_id || wanted.range.is_empty() {
-            return refused("a new region has keys, and its peer is on this store");
+            return refused("cannot create empty region: its range is empty or its peer is on another store");
         }
         let known = state::region_state(&*self.cx.engine.snapshot()?, region_id)?;
         if known.is_some() || self.cx.peers.contains_key(&region_id) {
-            return refused("a new region has an id that nobody had");
+            return refused("cannot create empty region: its ID is already in use");
         }
         if self.regions.overlaps(&wanted.range, region_id)
             || self.regions.is_reserved(&wanted.range)
         {
-            return refused("another region has some of these keys");
+            return refused("cannot create empty region: its range overlaps another region");
         }
-        sometimes!("store: a region begins again without data");
+        sometimes!("store: empty region is created for a lost range");
         self.regions.reserve_unsynced(wanted.range.clone());
         self.cx.out.push(Output::Apply(Task::CreateEmpty { peer_id: own.id, region: wanted }));
         Ok(Ok(()))
     }
 
-    /// The log is durable up to `ticket`: those that have waited for it carry out the rest of theirs.
+    /// Resumes the recoveries whose logs are durable up to `ticket`, by sending their unapplied
+    /// entries to the applier.
     pub(crate) fn apply_log_tails(&mut self, ticket: Ticket) -> Result<()> {
         let ready = self.force_leaders.extract_if(.., |_, pending| pending.ticket <= ticket);
         for (region_id, PendingForceLeader { applied, wanted, .. }) in ready {
@@ -127,13 +129,14 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// It is durable that a region is this store's alone: its peer begins.
+    /// Starts the peer of a recovered region, once the new region state is durable.
     pub(crate) fn restart_as_sole_voter(
         &mut self,
         region: Region,
         applied: ApplyState,
     ) -> Result<()> {
-        // It may have had more keys before; nobody else has any of them yet.
+        // The reserved range can be larger than the recovered one. No other region can have taken
+        // any part of it yet.
         self.regions.release_unsynced_overlapping(&region.range);
         let bounds = self.cx.log.bounds(region.id.0);
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX) {
@@ -145,8 +148,8 @@ impl<A> Store<A> {
 }
 
 impl<M: Machine> Applier<M> {
-    /// The peer of a region becomes its only member, after everything that its log had. It keeps what it has of the keys of
-    /// `wanted`.
+    /// Makes a peer the only member of its region, after it has applied its whole log. The new
+    /// range is the intersection of the current range and the range of `target`.
     pub(crate) fn apply_force_leader(
         &mut self,
         peer_id: PeerId,
@@ -155,7 +158,7 @@ impl<M: Machine> Applier<M> {
         let region_id = wanted.id;
         let known = self.regions.get_mut(&region_id).filter(|known| known.peer_id == peer_id);
         let Some(known) = known else {
-            let error = raft::Error::State("a region goes on alone that is not here");
+            let error = raft::Error::State("cannot force leader: peer is not registered with the applier");
             return Err(Error::Raft { region: region_id, error });
         };
         let RegionEpoch { conf_ver, version } = known.region.epoch;
@@ -163,7 +166,7 @@ impl<M: Machine> Applier<M> {
             conf_ver: wanted.epoch.conf_ver.max(conf_ver + 1),
             version: wanted.epoch.version.max(version),
         };
-        // A split in the log may have made it smaller than the operator knew.
+        // A split in the log tail may have shrunk the region since the operator inspected it.
         let kept = wanted.range.intersect(&known.region.range);
         let range = if kept.is_empty() { known.region.range.clone() } else { kept };
         let region = Arc::new(Region { range, epoch, ..wanted });
@@ -173,7 +176,7 @@ impl<M: Machine> Applier<M> {
         Ok(Applied::of_effect(region.id, peer_id, applied, Effect::Alone { region }))
     }
 
-    /// A region begins without data.
+    /// Clears the region's range and writes the initial state of an empty region.
     pub(crate) fn apply_create_empty(
         &mut self,
         peer_id: PeerId,
@@ -189,12 +192,13 @@ impl<M: Machine> Applier<M> {
     }
 }
 
-/// Whether `peer` is the only member.
+/// Returns whether `peer` is a voter and the region's only member.
 fn is_sole_voter(region: &Region, peer: PeerId) -> bool {
     matches!(region.peers[..], [only] if only.id == peer && only.role == PeerRole::Voter)
 }
 
-/// What is not applied of a region's log, in chunks, without what would remove `own`: nobody else is left.
+/// Returns a region's unapplied entries in chunks. A conf change that removes `own` is replaced by
+/// a no-op, because `own` is the last surviving peer.
 fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Result<Vec<Vec<Entry>>> {
     let last = log.bounds(region.0).map_or(applied, |bounds| bounds.last_index);
     let (mut chunks, mut done) = (Vec::new(), applied);
@@ -215,7 +219,7 @@ fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Resul
     Ok(chunks)
 }
 
-/// Whether an entry is a change of the members after which `own` is none.
+/// Returns whether `entry` is a conf change that removes the peer `own`.
 fn removes(entry: &Entry, own: PeerId) -> bool {
     entry.kind == EntryKind::ConfChange
         && ConfChange::decode(&entry.data).is_ok_and(|change| {

@@ -12,10 +12,11 @@ mod conf_change;
 pub(crate) mod force_leader;
 mod split;
 
-/// The admin commands that a peer proposed last.
+/// The most recent admin commands that a peer has proposed.
 #[derive(Debug, Default)]
 pub(crate) struct ProposedAdmin {
-    /// The index of the last split. The leader holds no lease until it has applied that entry.
+    /// The log index of the last proposed split. The leader holds no lease until it has applied
+    /// that entry.
     pub(crate) split_index: u64,
     /// The index up to which the log is, or will be, compacted.
     compact_index: u64,

@@ -31,8 +31,8 @@ impl Peer {
         token: Token,
     ) -> Admission {
         if let Some(id) = used_id.filter(|_| self.leads() && epoch == self.region.epoch) {
-            sometimes!("store: a split is refused because the id of a new region is in use");
-            let reason = format!("the id {id} of a new region was handed out before");
+            sometimes!("store: split is rejected because a child's ID is in use");
+            let reason = format!("cannot split: new region ID {id} is already in use");
             return Err(self.invalid(&reason).into());
         }
         self.check_leads_at(epoch)?;
@@ -49,8 +49,8 @@ impl Peer {
 }
 
 impl<M: Machine> Applier<M> {
-    /// The region keeps the keys before the first split key; each child begins as a group of its own whose members
-    /// are where those of the region are.
+    /// Applies a split. The parent keeps the keys before the first split key. Each child is a new
+    /// Raft group with peers on the same stores as the parent.
     pub(crate) fn apply_split(
         &mut self,
         known: &mut AppliedRegion,
@@ -75,8 +75,9 @@ impl<M: Machine> Applier<M> {
         for region in &shared[1..] {
             let Some(own) = store.and_then(|store| region.peer_on(store)) else { continue };
             if let Some(found) = state::region_state(&*snapshot, region.id)? {
-                // It was here before, and is gone: it would come back without what it has promised. Or another region lives
-                // here under its id, and stays.
+                // Skip the child if a different region on this store has its ID. Also skip it if
+                // its peer was already destroyed here, because a recreated peer would have lost its
+                // votes and acknowledged entries.
                 let is_taken = found.state == PeerState::Normal
                     && is_another(&found.region, &region.range.start);
                 if is_taken || found.buries(own.id, own.store_id) {
@@ -98,12 +99,13 @@ impl<M: Machine> Applier<M> {
 }
 
 impl<A> Store<A> {
-    /// The first of these new regions that can't be new, since this store knows its id.
+    /// Returns the first child region ID that is already in use on this store.
     pub(crate) fn find_used_id(&self, children: &[SplitChild]) -> Option<RegionId> {
         let snapshot = self.cx.engine.snapshot();
         let is_known = |id: &RegionId| {
             let is_here = self.cx.peers.contains_key(id) || self.cx.log.bounds(id.0).is_some();
-            // An engine that does not answer stops the store. Until then nothing is split.
+            // Treat an engine error as a used ID. The error will stop the store, and no split may
+            // proceed until then.
             let found = snapshot.as_ref().map(|snapshot| state::region_state(&**snapshot, *id));
             is_here || !matches!(found, Ok(Ok(None)))
         };
@@ -141,7 +143,7 @@ impl<A> Store<A> {
         let Some(own) = region.peer_on(store).copied() else { return Ok(()) };
         let namesake = self.cx.peers.get(&region.id);
         if namesake.is_some_and(|found| is_another(&found.region, &region.range.start)) {
-            sometimes!("store: a split finds another region under the id of a new one");
+            sometimes!("store: split finds a different region with a child's ID");
             let ranges = vec![region.range.clone()];
             self.cx.out.push(Output::Apply(Task::Sweep { ranges }));
             return Ok(());
@@ -150,9 +152,9 @@ impl<A> Store<A> {
             return Ok(());
         }
         let bounds = self.cx.log.bounds(region.id.0);
-        // After a crash the log may be ahead of the engine.
+        // After a crash, the child's log may already exist although the engine lost the split.
         if bounds.is_some_and(|bounds| FIRST_INDEX <= bounds.base_index) {
-            sometimes!("store: a split is applied again after a crash");
+            sometimes!("store: split is replayed after a crash");
         }
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX)
             || mutant!("split_resets_log")
@@ -168,7 +170,7 @@ impl<A> Store<A> {
             self.early_votes.drain(..).partition(|message| message.region_id == region.id);
         self.early_votes = other;
         for message in known {
-            sometimes!("store: an early message reaches the region that a split has made");
+            sometimes!("store: buffered vote request is delivered to a split child");
             self.on_message(message)?;
         }
         Ok(())
@@ -177,13 +179,14 @@ impl<A> Store<A> {
     /// Removes a peer that a message created for the child before the split was applied. Returns false, and deletes the
     /// child's data, if `own` has already been removed from the child.
     fn make_way_for_child(&mut self, region: &Region, own: Member) -> Result<bool> {
-        // The region was here before the one that it comes from, by a snapshot, and was removed.
+        // A snapshot may have created the child before the parent applied the split, and that peer
+        // may since have been removed.
         let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
             .filter(|found| found.buries(own.id, own.store_id));
         let mut moved_away = tombstone.is_some();
         if let Some(found) = self.cx.peers.get_mut(&region.id) {
-            // Who was told of the region before the split was applied here. Its votes stay in the log.
-            sometimes!("store: a split replaces a peer that a message has made");
+            // A message created this peer before the split was applied. Its votes stay in the log.
+            sometimes!("store: split replaces a peer created by a message");
             moved_away |= own.id < found.id && !mutant!("split_revives_who_moved_away");
             found.abort_requests(&mut self.cx.out);
             self.regions.remove(&found.region);
@@ -191,8 +194,9 @@ impl<A> Store<A> {
             self.cx.peers.remove(&region.id);
         }
         if moved_away {
-            // What the split has made is nobody's. If the region has come back, its peer begins again when that is gone.
-            sometimes!("store: a split finds that its region has moved away");
+            // No peer owns the child's data. If the region has a newer peer on this store, a
+            // message recreates it after the data is deleted.
+            sometimes!("store: split finds that the child's peer was already removed");
             let last = tombstone.map_or_else(|| Region::clone(region), |found| found.region);
             self.remove_data(
                 Region { range: region.range.clone(), ..last },
@@ -204,7 +208,7 @@ impl<A> Store<A> {
     }
 }
 
-/// The regions that result from a split, in key order.
+/// Returns the regions that result from a split, in key order.
 fn split_regions(before: &Region, children: &[SplitChild]) -> Vec<Region> {
     let version = before.epoch.version + children.len() as u64;
     let epoch = RegionEpoch { version, ..before.epoch };
@@ -226,18 +230,19 @@ fn split_regions(before: &Region, children: &[SplitChild]) -> Vec<Region> {
     regions
 }
 
-/// Why a split is impossible in `range`; `None` if it is possible. `peers`: how many the region has.
+/// Returns the reason why a split of `range` is invalid, or `None` if it is valid. `peers` is the
+/// parent's peer count.
 fn split_error(range: &KeyRange, peers: usize, children: &[SplitChild]) -> Option<&'static str> {
     let mut before = &range.start;
     if children.is_empty() {
-        return Some("a split has at least one key");
+        return Some("cannot split: no split keys given");
     }
     for child in children {
         if child.start <= *before || !range.contains(&child.start) {
-            return Some("split keys ascend, and lie strictly inside of the region");
+            return Some("cannot split: split keys must be ascending and strictly inside the region");
         }
         if child.peer_ids.len() != peers {
-            return Some("a new region has as many peers as the old one");
+            return Some("cannot split: each new region must have as many peers as the parent");
         }
         before = &child.start;
     }

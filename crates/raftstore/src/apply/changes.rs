@@ -1,4 +1,4 @@
-//! What a command may do: look at the state before it, and change it.
+//! The interface through which a command reads and modifies the engine while it is applied.
 
 use engine::{Engine, Family, WriteBatch};
 use types::{Bytes, Cf, Modify, RegionId, TimeStamp};
@@ -6,15 +6,15 @@ use types::{Bytes, Cf, Modify, RegionId, TimeStamp};
 use super::Written;
 use crate::state::{self, ApplyState};
 
-/// The changes of one command. All of them take effect together.
+/// Collects the writes of one command, which take effect together.
 pub struct Changes<'a> {
     engine: &'a dyn Engine,
-    /// Those of the commands before it that are not in the engine yet.
+    /// The writes of earlier commands that are not in the engine yet.
     batch: &'a mut WriteBatch,
     region: RegionId,
-    /// What is applied before this command.
+    /// The apply state before this command.
     applied: ApplyState,
-    /// Reads below it would miss versions that were removed.
+    /// The region's GC safe point. Reads below it may miss garbage-collected versions.
     safe_point: &'a mut TimeStamp,
     own: Vec<Modify>,
 }
@@ -36,24 +36,25 @@ impl<'a> Changes<'a> {
         Changes { engine, batch, region, applied, safe_point, own: Vec::new() }
     }
 
-    /// The stored value of `key` before this command; its own changes are not seen.
+    /// Returns the value of `key` before this command. The command's own writes are not visible.
     pub fn get(&mut self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
         self.flush()?;
         self.engine.snapshot()?.get(Family::from(cf), key)
     }
 
-    /// Changes something.
+    /// Adds a write to the command.
     pub fn push(&mut self, change: Modify) {
         self.own.push(change);
     }
 
-    /// What was changed so far.
+    /// Returns the writes added so far.
     pub fn pushed(&self) -> &[Modify] {
         &self.own
     }
 
-    /// Versions are removed that reads below `safe_point` would need. That is remembered in the batch of their removal, for
-    /// the regions that this one is cut into, and in its snapshots. It only grows.
+    /// Raises the region's GC safe point, because the command removes versions that reads below
+    /// `safe_point` would need. The safe point never decreases. It is written in the same batch as
+    /// the removal, and split children and snapshots inherit it.
     pub fn raise_safe_point(&mut self, safe_point: TimeStamp) {
         if *self.safe_point < safe_point {
             *self.safe_point = safe_point;
@@ -61,7 +62,7 @@ impl<'a> Changes<'a> {
         }
     }
 
-    /// Puts the commands before this one into the engine, with how far that is.
+    /// Writes the pending batch of earlier commands to the engine, together with their apply state.
     fn flush(&mut self) -> Result<(), engine::Error> {
         if !self.batch.is_empty() {
             state::put_apply_state(self.batch, self.region, self.applied);
@@ -70,8 +71,11 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
-    /// Adds the changes to the batch. A delete-range is no part of one (engine contract, point 6): it is done at once,
-    /// after everything before it, and before the batch that says that it was; doing it again does no harm.
+    /// Adds the command's writes to the batch.
+    ///
+    /// The engine cannot batch a range deletion. It runs immediately, after all earlier writes and
+    /// before the batch that marks the entry as applied. This is safe because a range deletion is
+    /// idempotent.
     pub(crate) fn finish(mut self) -> Result<Written, engine::Error> {
         let own = std::mem::take(&mut self.own);
         if own.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {

@@ -1,11 +1,15 @@
-//! Applies committed entries of many regions: one engine batch for all of them.
+//! Applies the committed entries of all regions, batching their writes to the engine.
 //!
-//! The [`Applier`] owns what is applied. It reads no log and sends nothing: it is given entries in order, changes the
-//! engine, and says what came of them. Data, region state and apply state of an entry are in one batch (invariant 10 of
-//! docs/ARCHITECTURE.md), which is not synced: the Raft log is the journal, and what a crash takes is applied again.
+//! The [`Applier`] owns the applied state. It receives entries in order, updates the engine and
+//! returns the results. It never reads the Raft log or sends messages.
 //!
-//! The effect of an entry depends on the entry and the state before it alone. It is refused if the region has changed
-//! since it was proposed; a failing engine stops the store. There is no third way.
+//! An entry's data, region state and apply state are written in one atomic batch, so the applied
+//! index always matches the data. The batch is not fsynced. The Raft log serves as the WAL, and
+//! entries lost in a crash are applied again.
+//!
+//! Applying is deterministic: the effect of an entry depends only on the entry and the preceding
+//! state. An entry is either applied or rejected, for example because the region epoch changed
+//! after it was proposed. An engine failure stops the store.
 
 mod changes;
 mod region;
@@ -30,105 +34,108 @@ use crate::{
 pub use changes::Changes;
 pub(crate) use region::AppliedRegion;
 
-/// What commands mean. `storage` implements it for raw and transactional commands.
+/// The replicated state machine that interprets write commands. `storage` implements it for raw and
+/// transactional commands.
 pub trait Machine: Send {
-    /// What a command is answered.
+    /// The result of applying a command.
     type Answer: fmt::Debug + Send;
 
-    /// Makes the changes of one command. Must depend on the command and the state only: every replica does it.
+    /// Applies one command by adding its writes to `changes`. This must be deterministic, because
+    /// every replica runs it.
     ///
     /// # Errors
-    /// Those of the engine, which stop the store. A command that makes no sense is answered so.
+    /// Returns only engine errors, which stop the store. An invalid command must be reported in the
+    /// response instead.
     fn apply(
         &mut self,
         command: &Bytes,
         changes: &mut Changes<'_>,
     ) -> Result<Self::Answer, engine::Error>;
 
-    /// The data of a region are about to be replaced by those of another store, where versions were removed that reads
-    /// below `safe_point` would need ([`Changes::raise_safe_point`]).
+    /// Called before a snapshot replaces a region's data. `safe_point` is the snapshot's GC safe
+    /// point, below which versions may be missing ([`Changes::raise_safe_point`]).
     fn installing(&mut self, _safe_point: TimeStamp) {}
 }
 
-/// Something to apply. Tasks are done in the order in which they were given.
+/// A unit of work for the applier. Tasks run in submission order.
 #[derive(Debug)]
 pub enum Task {
-    /// A peer begins to live here, as the engine has it.
+    /// Registers a peer whose data is already in the engine.
     Register {
-        /// The region.
+        /// The peer's region.
         region: Arc<Region>,
-        /// Its peer on this store.
+        /// The ID of this store's peer.
         peer_id: PeerId,
-        /// How far it is applied.
+        /// The peer's apply state.
         applied: ApplyState,
     },
-    /// Committed entries, without a gap after those before.
+    /// Applies committed entries, which must directly follow the previously submitted ones.
     Entries {
-        /// Of this region.
+        /// The region that committed the entries.
         region_id: RegionId,
-        /// For this peer of it.
+        /// The peer that applies the entries.
         peer_id: PeerId,
-        /// The entries.
+        /// The committed entries, in log order.
         entries: Vec<Entry>,
     },
-    /// Replaces the data of a region.
+    /// Replaces a region's data with a snapshot.
     Install {
-        /// The peer that the snapshot is for.
+        /// The peer that installs the snapshot.
         peer_id: PeerId,
-        /// The region as of the snapshot.
+        /// The region's metadata in the snapshot.
         region: Region,
-        /// Where the snapshot stands.
+        /// The snapshot's index and term.
         applied: ApplyState,
-        /// The data.
+        /// The snapshot's data.
         source: Box<dyn SnapshotSource>,
     },
-    /// Removes the data of a peer that is gone.
+    /// Writes a tombstone for a destroyed peer and deletes its data.
     Destroy {
-        /// The region as of its end.
+        /// The region to record in the tombstone.
         region: Region,
-        /// What no other region of this store has.
+        /// The key ranges to delete. No other region on this store may overlap them.
         ranges: Vec<KeyRange>,
     },
-    /// A peer becomes the only member of its region.
+    /// Makes a peer the only member of its region.
     ForceLeader {
-        /// The peer.
+        /// The surviving peer.
         peer_id: PeerId,
-        /// The region as it is to be.
+        /// The desired state of the region after recovery.
         region: Region,
     },
-    /// A region begins without data.
+    /// Creates an empty region.
     CreateEmpty {
-        /// Its only peer.
+        /// The region's only peer.
         peer_id: PeerId,
-        /// The region.
+        /// The region to create.
         region: Region,
     },
-    /// Removes what lies in these ranges, which no region of this store has. Nothing is said of it.
+    /// Deletes leftover data that belongs to no region on this store. This task produces no result.
     Sweep {
-        /// The ranges.
+        /// The key ranges to delete.
         ranges: Vec<KeyRange>,
     },
 }
 
-/// What came of a task.
+/// The result of an applier task.
 #[derive(Debug)]
 pub struct Applied<A> {
-    /// The region.
+    /// The task's region.
     pub region_id: RegionId,
-    /// The peer that applied it.
+    /// The peer for which the task ran.
     pub peer_id: PeerId,
-    /// What is applied now.
+    /// The apply state after the task.
     pub state: ApplyState,
-    /// The entries of this task that may have been waited for, in order.
+    /// The results of the entries that may have a pending proposal, in log order.
     pub answers: Vec<Answered<A>>,
-    /// What has changed, in order.
+    /// The effects that the store must handle, in order.
     pub effects: Vec<Effect>,
-    /// How much was written.
+    /// The amount of data written.
     pub written: Written,
 }
 
 impl<A> Applied<A> {
-    /// The result of a task that applies no entries.
+    /// Returns the result of a task that has one effect and applies no entries.
     pub(crate) fn of_effect(
         region_id: RegionId,
         peer_id: PeerId,
@@ -140,12 +147,12 @@ impl<A> Applied<A> {
     }
 }
 
-/// How much commands have put: by so much the region has grown at most.
+/// The amount of data that commands have put. It is an upper bound on the region's growth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// Bytes of keys and values.
+    /// The size of the keys and values in bytes.
     pub bytes: u64,
-    /// Pairs.
+    /// The number of key/value pairs.
     pub keys: u64,
 }
 
@@ -156,69 +163,70 @@ impl std::ops::AddAssign for Written {
     }
 }
 
-/// What became of an entry.
+/// The result of one applied entry.
 #[derive(Debug)]
 pub struct Answered<A> {
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
-    /// What became of it.
+    /// The entry's outcome.
     pub outcome: Outcome<A>,
 }
 
-/// What became of an entry.
+/// The outcome of applying an entry.
 #[derive(Debug)]
 pub enum Outcome<A> {
-    /// The command was carried out.
+    /// The write command was applied, with this response from the state machine.
     Written(A),
-    /// The region itself was changed, to this.
+    /// The admin command was applied and resulted in these regions.
     Changed(Vec<Region>),
-    /// The region had changed since: nothing happened.
+    /// The entry had no effect, because the region epoch changed after it was proposed.
     EpochNotMatch,
-    /// The change makes no sense: nothing happened.
+    /// The entry had no effect, because it is invalid for the given reason.
     Refused(&'static str),
 }
 
-/// What an entry has changed beside the data.
+/// A side effect of a task that the store must handle, like TiKV's `ExecResult`.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// The core has to be told of this change of the members; the region is this now.
+    /// A conf change was applied and must be passed to the Raft node.
     Members {
-        /// The change; one of nobody if it was refused.
+        /// The conf change, or a no-op change if it was rejected.
         change: ConfChange,
-        /// The region afterwards.
+        /// The region after the change.
         region: Arc<Region>,
     },
-    /// The region was cut into these; the first one keeps its id.
+    /// The region was split.
     Split {
-        /// In the order of their keys.
+        /// The resulting regions in key order. The first one keeps the parent's ID.
         regions: Vec<Arc<Region>>,
     },
-    /// The log is not needed up to here.
+    /// The Raft log can be truncated.
     CompactLog {
-        /// The last entry.
+        /// The index of the last entry to remove.
         index: u64,
     },
-    /// A snapshot has replaced the data: the region is this now.
+    /// A snapshot has replaced the region's data.
     Installed {
-        /// The region.
+        /// The region's metadata from the snapshot.
         region: Arc<Region>,
     },
-    /// The data of a peer that is gone are removed.
+    /// The data of a destroyed peer has been deleted.
     Destroyed,
-    /// A region is this store's alone, and its peer is yet to begin.
+    /// Force leader or empty region creation has made this store's peer the only member. The store
+    /// must now start the peer.
     Alone {
-        /// The region.
+        /// The recovered region.
         region: Arc<Region>,
     },
 }
 
-/// Applies tasks.
+/// Runs apply tasks for all regions of a store.
 pub struct Applier<M> {
     pub(crate) engine: Arc<dyn Engine>,
     machine: M,
-    /// Boxed: a region is taken out and put back for each piece of work.
+    /// The values are boxed because each task removes its region from the map and reinserts it.
     pub(crate) regions: BTreeMap<RegionId, Box<AppliedRegion>>,
     pub(crate) batch: WriteBatch,
 }
@@ -230,15 +238,16 @@ impl<M> fmt::Debug for Applier<M> {
 }
 
 impl<M: Machine> Applier<M> {
-    /// An applier that knows no region yet.
+    /// Creates an applier with no registered regions.
     pub fn new(engine: Arc<dyn Engine>, machine: M) -> Applier<M> {
         Applier { engine, machine, regions: BTreeMap::new(), batch: WriteBatch::new() }
     }
 
-    /// Does `tasks`. When this returns, everything of them is in the engine, not synced.
+    /// Runs `tasks` in order. On return, all of their writes are in the engine but not fsynced.
     ///
     /// # Errors
-    /// The engine failed, or an entry makes no sense: the store stops.
+    /// Returns an error if the engine fails or an entry cannot be decoded. The store must then
+    /// stop.
     pub fn apply(&mut self, tasks: Vec<Task>) -> Result<Vec<Applied<M::Answer>>> {
         let mut results = Vec::with_capacity(tasks.len());
         for task in tasks {
@@ -247,7 +256,7 @@ impl<M: Machine> Applier<M> {
                     self.register(region, peer_id, applied)?;
                 }
                 Task::Entries { region_id, peer_id, entries } => {
-                    // A peer that is gone, or whose successor lives here, applies nothing any more.
+                    // Skip entries for a peer that was destroyed or replaced by a newer peer.
                     let Some(mut known) = self.regions.remove(&region_id) else { continue };
                     if known.peer_id == peer_id {
                         results.push(self.apply_entries(&mut known, entries)?);
@@ -280,7 +289,8 @@ impl<M: Machine> Applier<M> {
         applied: ApplyState,
     ) -> Result<()> {
         let id = region.id;
-        // What a split has just made may not be in the engine yet.
+        // Prefer the safe point in memory, because the state of a new split child may not be in the
+        // engine yet.
         let safe_point = match self.regions.get(&id).filter(|known| known.peer_id == peer_id) {
             Some(known) => known.safe_point,
             None => state::safe_point(&*self.engine.snapshot()?, id)?,
@@ -310,7 +320,7 @@ impl<M: Machine> Applier<M> {
             if index <= known.applied.index || known.is_removed {
                 continue;
             }
-            assert_eq!(index, known.applied.index + 1, "region {region_id}: entries have a gap");
+            assert_eq!(index, known.applied.index + 1, "region {region_id}: committed entries must be contiguous");
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     self.apply_normal(known, &entry, &mut effects, &mut written)?
@@ -350,7 +360,7 @@ impl<M: Machine> Applier<M> {
                 if version != known.region.epoch.version
                     && !mutant!("write_applied_after_a_split") =>
             {
-                sometimes!("store: a write is refused when it is applied");
+                sometimes!("store: write is rejected at apply time");
                 Ok(Some(Outcome::EpochNotMatch))
             }
             Payload::Write { command, .. } => {
@@ -381,7 +391,7 @@ impl<M: Machine> Applier<M> {
         let safe_point = source.safe_point();
         self.machine.installing(safe_point);
         let before = self.regions.remove(&region_id).map(|known| known.region.range.clone());
-        // What was there may have been more than what comes.
+        // Clear the old range too, because it may be larger than the snapshot's range.
         for range in before.iter().chain([&region.range]) {
             if !mutant!("snapshot_keeps_old_data") {
                 self.clear(range)?;
@@ -434,7 +444,8 @@ impl<M: Machine> Applier<M> {
         let region_id = region.id;
         let known = self.regions.remove(&region_id);
         let peer_id = known.as_ref().map_or(PeerId(0), |known| known.peer_id);
-        // The store may not have heard of what was applied last: after a split the rest is other regions'.
+        // Prefer the applier's range. The store may not know of a recently applied split, which
+        // gave part of the old range to other regions.
         let own = known.map(|known| [known.region.range.clone()]);
         let ranges = match &own {
             Some(own) => {
@@ -449,7 +460,8 @@ impl<M: Machine> Applier<M> {
         for range in ranges {
             self.clear(range)?;
         }
-        // From here on a start finds nothing to remove.
+        // Deleting the apply state marks the cleanup as complete, so that a restart does not repeat
+        // it.
         state::delete_apply_state(&mut self.batch, region_id);
         state::delete_safe_point(&mut self.batch, region_id);
         Ok(Applied::of_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))
@@ -461,7 +473,7 @@ impl<M: Machine> Applier<M> {
         for cf in Cf::ALL {
             for range in ranges {
                 if snapshot.iter(Family::from(cf), range)?.seek_to_first()? {
-                    sometimes!("store: a start removes what no region has");
+                    sometimes!("store: leftover data outside any region is deleted");
                     self.engine.delete_range(Family::from(cf), range)?;
                 }
             }

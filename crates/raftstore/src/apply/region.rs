@@ -1,4 +1,4 @@
-//! One region, as it is applied.
+//! The applier's state for one region.
 
 use std::sync::Arc;
 
@@ -7,18 +7,19 @@ use types::{PeerId, Region, TimeStamp};
 
 use crate::state::{ApplyState, conf_of};
 
-/// A region and how far it is applied.
+/// A region's metadata and apply state as seen by the applier, like TiKV's `ApplyDelegate`.
 #[derive(Debug)]
 pub(crate) struct AppliedRegion {
     pub(crate) region: Arc<Region>,
-    /// The peer on this store.
+    /// The ID of this store's peer.
     pub(crate) peer_id: PeerId,
-    /// The members in a joint state, which the region does not say completely.
+    /// The Raft configuration while it is joint. The peer roles in `region` do not fully describe a
+    /// joint configuration.
     joint: Option<Box<ConfState>>,
     pub(crate) applied: ApplyState,
-    /// Reads below it would miss versions that were removed.
+    /// The region's GC safe point. Reads below it may miss garbage-collected versions.
     pub(crate) safe_point: TimeStamp,
-    /// The peer is no member any more: nothing after that concerns it.
+    /// Whether the peer has applied its own removal. If so, it ignores all later entries.
     pub(crate) is_removed: bool,
 }
 
@@ -32,7 +33,7 @@ impl AppliedRegion {
         AppliedRegion { region, peer_id, joint: None, applied, safe_point, is_removed: false }
     }
 
-    /// The members.
+    /// Returns the current Raft configuration.
     pub(crate) fn conf(&self) -> ConfState {
         match &self.joint {
             Some(conf) => ConfState::clone(conf),
@@ -40,7 +41,7 @@ impl AppliedRegion {
         }
     }
 
-    /// The members have changed: they are `conf`, and the region is `region` now.
+    /// Sets the Raft configuration and the region after a conf change.
     pub(crate) fn change(&mut self, conf: ConfState, region: Arc<Region>) {
         self.joint = conf.is_joint().then(|| Box::new(conf));
         self.region = region;

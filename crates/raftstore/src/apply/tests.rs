@@ -1,4 +1,4 @@
-//! The safe point of a region: how it is remembered, and who gets it.
+//! Tests that a region's GC safe point is persisted, and that splits and snapshots carry it over.
 
 use std::{
     path::Path,
@@ -17,7 +17,8 @@ use crate::{
     state::{self, ApplyState, PeerState, RegionState},
 };
 
-/// A command is the safe point that it raises; remembers with which ones data were installed.
+/// A state machine that treats each command as a new safe point. It records the safe points of
+/// installed snapshots.
 #[derive(Clone, Default)]
 struct Raising(Arc<Mutex<Vec<TimeStamp>>>);
 
@@ -25,7 +26,7 @@ impl Machine for Raising {
     type Answer = ();
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> engine::Result<()> {
-        let safe_point = command[..].try_into().expect("a number of 8 bytes");
+        let safe_point = command[..].try_into().expect("command should be an 8-byte safe point");
         changes.raise_safe_point(TimeStamp(u64::from_be_bytes(safe_point)));
         Ok(())
     }
@@ -46,7 +47,7 @@ fn region() -> Region {
     }
 }
 
-/// An applier of a store with one region, and its engine.
+/// Creates an applier with one registered region, and returns it with its engine.
 fn applier() -> (Applier<Raising>, MemoryEngine) {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
@@ -92,7 +93,7 @@ fn a_safe_point_only_grows_also_after_a_start() {
     assert_eq!(safe_point(&engine, 1), 20);
     let mut applier = restarted(&engine);
     apply(&mut applier, vec![raise(8, 15)]);
-    assert_eq!(safe_point(&engine, 1), 20, "it was read at the start");
+    assert_eq!(safe_point(&engine, 1), 20, "the safe point should be loaded on restart");
     apply(&mut applier, vec![raise(9, 25)]);
     assert_eq!(safe_point(&engine, 1), 25);
 }
@@ -107,7 +108,8 @@ fn the_regions_that_a_split_makes_have_the_safe_point_of_theirs() {
     };
     let command = AdminCommand::Split { children: vec![child] };
     let split = Payload::Admin { epoch: RegionEpoch::FIRST, command };
-    // All in one batch.
+    // Apply both entries in one batch, so that the safe point is not in the engine yet when the
+    // region splits.
     apply(&mut applier, vec![raise(6, 20), entry(7, &split)]);
     assert_eq!((safe_point(&engine, 1), safe_point(&engine, 2)), (20, 20));
     let newest = state::newest_safe_point(&*engine.snapshot().unwrap()).unwrap();

@@ -5,7 +5,7 @@ use types::{PeerId, Region};
 use super::Peer;
 use crate::{config::StoreConfig, report::RegionReport};
 
-/// The parts of the last heartbeat whose change triggers a new one.
+/// The fields of the last region heartbeat. A change to any of them triggers a new heartbeat.
 #[derive(Debug, Default)]
 pub(super) struct LastHeartbeat {
     term: u64,
@@ -36,12 +36,12 @@ impl Peer {
         report
     }
 
-    /// Whether the peer has sent a heartbeat in its current term.
+    /// Returns whether the peer has sent a heartbeat in its current term.
     pub(crate) fn has_reported_term(&self) -> bool {
         self.last_heartbeat.term == self.node.term()
     }
 
-    /// Whether the pending or down peers differ from those in the last heartbeat.
+    /// Returns whether the pending or down peers differ from those in the last heartbeat.
     pub(crate) fn is_heartbeat_stale(&self, config: &StoreConfig) -> bool {
         let last = &self.last_heartbeat;
         self.has_reported_term()
@@ -50,7 +50,7 @@ impl Peer {
     }
 }
 
-/// The members that the log alone can't bring up to date, or that lack much of it.
+/// Returns the pending peers, which need a snapshot or lag far behind the leader.
 fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = PeerId> + 'a {
     let (first, last) = (peer.node.first_index(), peer.node.last_index());
     let far = config.log_gc_entries;
@@ -62,7 +62,7 @@ fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = Pee
     peer.node.peers().filter(lacks).map(|member| PeerId(member.id))
 }
 
-/// The members that are silent for long, and for how many ticks.
+/// Returns the down peers, each with the number of ticks since its last response.
 fn down<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = (PeerId, u64)> + 'a {
     let timeout = config.down_ticks;
     let silent = peer.node.peers().filter(move |member| timeout <= member.silent_ticks);

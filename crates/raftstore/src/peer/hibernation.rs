@@ -8,9 +8,9 @@ use types::StoreId;
 enum State {
     #[default]
     Awake,
-    /// The leader hibernates. This follower will too once it has applied its log.
+    /// The leader has hibernated. This follower hibernates too once it has applied its log.
     Pending,
-    /// The peer gets no ticks. Its leader is on this store.
+    /// The peer receives no ticks. The value is the ID of the leader's store.
     Hibernated(StoreId),
 }
 
@@ -18,7 +18,7 @@ enum State {
 #[derive(Debug, Default)]
 pub(crate) struct Hibernation {
     state: State,
-    /// Ticks without traffic.
+    /// The number of ticks since the last activity.
     idle_ticks: u32,
     /// Whether the peer woke since the last shrink check.
     has_woken: bool,
@@ -40,7 +40,7 @@ impl Hibernation {
         self.leader_store().is_some()
     }
 
-    /// The leader's store, if the peer hibernates.
+    /// Returns the leader's store if the peer is hibernated.
     pub(crate) fn leader_store(&self) -> Option<StoreId> {
         if let State::Hibernated(store) = self.state { Some(store) } else { None }
     }
@@ -57,7 +57,7 @@ impl Hibernation {
         self.idle_ticks = self.idle_ticks.saturating_add(1);
     }
 
-    /// Records that the leader hibernates.
+    /// Records that the leader has hibernated, so that this follower can hibernate once it is idle.
     pub(crate) fn prepare(&mut self) {
         self.idle_ticks = 0;
         if self.is_awake() {
@@ -65,7 +65,8 @@ impl Hibernation {
         }
     }
 
-    /// Hibernates. Returns whether to free the buffers now, which is the case until the peer wakes.
+    /// Hibernates the peer. Returns whether to free its buffers immediately, which is the case
+    /// unless it has woken recently.
     pub(crate) fn hibernate(&mut self, leader_store: StoreId, now: u64) -> bool {
         (self.state, self.confirmed_at) = (State::Hibernated(leader_store), now);
         !self.has_woken
@@ -92,7 +93,8 @@ impl Hibernation {
         !mem::replace(&mut self.is_shrink_scheduled, true)
     }
 
-    /// Runs the scheduled check, if any. Returns whether the peer has hibernated since the previous check.
+    /// Runs the scheduled shrink check, if any. Returns whether the peer has stayed hibernated
+    /// since the previous check.
     pub(crate) fn check_shrink(&mut self) -> Option<bool> {
         self.is_shrink_scheduled.then(|| {
             self.is_shrink_scheduled = mem::take(&mut self.has_woken) || !self.is_hibernated();

@@ -7,17 +7,18 @@ use crate::snapshot::Descriptor;
 pub(crate) enum Lifecycle {
     /// A Raft message created the peer. It can vote, but it has no range, members or data until a snapshot arrives.
     Uninitialized,
-    /// A snapshot is replacing the peer's data. The peer serves no reads meanwhile.
+    /// A snapshot is replacing the peer's data. The peer serves no reads until the installation
+    /// finishes.
     Installing { snapshot: Box<Descriptor>, was_initialized: bool },
     /// The peer is a member of its region and has the region's data.
     Active,
-    /// The peer applied its own removal. A leader stays until it steps down, so that followers learn of the commit.
-    /// `snapshot` is an installation that the removal overtook.
+    /// The peer applied its own removal. A leader stays until it steps down, so that followers
+    /// learn of the commit. `snapshot` is set if a snapshot installation is still in progress.
     Removed { snapshot: Option<Box<Descriptor>> },
 }
 
 impl Lifecycle {
-    /// Whether the peer knows its region's range and members.
+    /// Returns whether the peer knows its region's range and members.
     pub(crate) fn is_initialized(&self) -> bool {
         !matches!(self, Self::Uninitialized | Self::Installing { was_initialized: false, .. })
     }
@@ -30,7 +31,7 @@ impl Lifecycle {
         matches!(self, Self::Removed { .. })
     }
 
-    /// The snapshot that the peer is installing.
+    /// Returns the snapshot that the peer is installing, if any.
     pub(crate) fn installing(&self) -> Option<&Descriptor> {
         match self {
             Self::Installing { snapshot, .. } => Some(snapshot),

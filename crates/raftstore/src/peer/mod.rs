@@ -41,7 +41,7 @@ use crate::{
     state::{ApplyState, FIRST_TERM, conf_of},
 };
 
-/// The core's generator.
+/// Adapts the runtime's random number generator for the Raft node.
 #[derive(Debug)]
 pub(crate) struct CoreRng(pub(crate) runtime::Rng);
 
@@ -51,18 +51,20 @@ impl raft::Rng for CoreRng {
     }
 }
 
-/// One peer of a region.
+/// This store's replica of one region.
 #[derive(Debug)]
 pub(crate) struct Peer {
     store_id: StoreId,
     pub(crate) id: PeerId,
-    /// The region as it is applied here; without peers if nothing is known of it.
+    /// The region's metadata as of the applied index. It has no peers while this peer is
+    /// uninitialized.
     pub(crate) region: Arc<Region>,
     pub(crate) node: Node<LogStorage, CoreRng>,
-    /// How far the applier is.
+    /// The last apply state reported by the applier.
     pub(crate) applied: ApplyState,
-    /// Proposals whose fate is not known yet, by index and term. A leader that loses its office and gets it back may have
-    /// several at one index: until that is applied, each of them may still be the one.
+    /// Pending proposals, by index and term. A leader that steps down and is re-elected can have
+    /// several proposals at the same index. Any of them may still commit until that index is
+    /// applied.
     proposals: BTreeMap<(u64, u64), Token>,
     pub(crate) proposed_admin: ProposedAdmin,
     reads: ReadQueue,
@@ -72,9 +74,10 @@ pub(crate) struct Peer {
     pub(crate) snapshot_sender: SnapshotSender,
     /// Ticks since the last message from a leader.
     pub(crate) leaderless_ticks: u32,
-    /// The highest `conf_ver` in a Raft message to this peer.
+    /// The highest `conf_ver` seen in any Raft message to this peer.
     pub(crate) max_seen_conf_ver: u64,
-    /// Members that the peer knows from messages but that are not in `region`.
+    /// The senders of received messages that are not members of `region`, kept so that the peer can
+    /// respond to them.
     pub(crate) addresses: BTreeMap<PeerId, Member>,
     pub(crate) size: ApproximateSize,
     pub(crate) resolved: resolved::Progress,
@@ -85,10 +88,11 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// A peer as log and engine remember it. `region` without peers: it waits to be told.
+    /// Creates a peer from its persisted state. If `region` has no peers, the peer is uninitialized
+    /// and waits for a snapshot.
     ///
     /// # Errors
-    /// What is remembered can't be.
+    /// Returns an error if the persisted state is corrupt or inconsistent.
     pub(crate) fn new(
         config: &StoreConfig,
         log: RaftLog,
@@ -142,7 +146,7 @@ impl Peer {
         self.node.role().role == RoleKind::Leader
     }
 
-    /// Gives memory back that a peer needs only while it works.
+    /// Frees the buffers that an idle peer does not need.
     pub(crate) fn shrink(&mut self) {
         self.node.shrink();
         if self.unpersisted.is_empty() {
@@ -150,7 +154,7 @@ impl Peer {
         }
     }
 
-    /// Whether nothing waits here: everything that it has is committed and applied.
+    /// Returns whether the peer has no pending work, and its whole log is committed and applied.
     pub(crate) fn is_quiescent(&self) -> bool {
         let last = self.node.last_index();
         self.lifecycle.is_active()
@@ -164,25 +168,25 @@ impl Peer {
             && !self.node.has_ready()
     }
 
-    /// Whether somebody waits for what becomes of a write that was proposed here.
+    /// Returns whether any proposal is still waiting for its result.
     pub(crate) fn has_proposals(&self) -> bool {
         !self.proposals.is_empty()
     }
 
-    /// Itself, as a member.
+    /// Returns this peer's metadata: its ID, store and role.
     pub(crate) fn member(&self) -> Member {
         let own = self.region.peers.iter().find(|peer| peer.id == self.id).copied();
         own.unwrap_or(Member { id: self.id, store_id: self.store_id, ..Member::default() })
     }
 
-    /// Who `id` is, and where.
+    /// Looks up a peer by ID, among the region's members and the senders of received messages.
     pub(crate) fn find(&self, id: u64) -> Option<Member> {
         let id = PeerId(id);
         let member = self.region.peers.iter().find(|peer| peer.id == id);
         member.or_else(|| self.addresses.get(&id)).copied()
     }
 
-    /// The error for those who take this peer for the leader.
+    /// Returns a `NotLeader` error, with a leader hint if the leader is known.
     pub(crate) fn not_leader(&self) -> RegionError {
         let leader = self.node.role().leader;
         let leader = if leader == self.id.0 { None } else { self.find(leader) };
@@ -193,8 +197,8 @@ impl Peer {
     pub(crate) fn abort_requests<A>(&mut self, out: &mut Vec<Output<A>>) {
         let region = self.region_id();
         for token in std::mem::take(&mut self.proposals).into_values() {
-            let reason = format!("the peer of region {region} is gone");
-            sometimes!("store: a write's outcome is not known because its peer is gone");
+            let reason = format!("the peer of region {region} was stopped before the proposal was applied");
+            sometimes!("store: write is undetermined because its peer was stopped");
             let error = if mutant!("unknown_outcome_is_refused") {
                 RegionError::RegionNotFound { region }
             } else {
@@ -210,13 +214,14 @@ impl Peer {
 mod tests {
     use super::*;
 
-    /// A store may have ten thousand idle peers. What they have on the heap beside this is mostly the region: its bounds
-    /// and members, twice, and a leader's view of each member (112 bytes).
+    /// A store may have ten thousand idle peers, so each must be small. An idle peer's heap usage
+    /// is mostly two copies of the region's range and members, plus a leader's progress for each
+    /// member (112 bytes).
     #[test]
     fn an_idle_peer_is_small() {
         let bytes = size_of::<Peer>();
         println!("{bytes} bytes");
-        // With debug assertions the core remembers what it checks.
+        // With debug assertions, the Raft node keeps extra state for its invariant checks.
         let most = if cfg!(debug_assertions) { 1344 } else { 1280 };
         assert!(bytes <= most, "{bytes} bytes");
     }

@@ -11,11 +11,12 @@ use crate::{
     request::{Admission, Rejection, Token},
 };
 
-/// When somebody whom a full queue has refused may come again.
+/// The retry delay suggested in a `ServerIsBusy` error.
 const BUSY: Duration = Duration::from_millis(50);
 
 impl Peer {
-    /// Proposes a write whose keys lie between `first` and `last`. If `term` is set, the peer must lead in that term.
+    /// Proposes a write whose keys range from `first` to `last`. If `term` is set, the peer must be
+    /// the leader in that term.
     pub(crate) fn write(
         &mut self,
         version: u64,
@@ -42,16 +43,18 @@ impl Peer {
         self.track_proposal(result, token)
     }
 
-    /// Hands the leadership over.
+    /// Starts a leader transfer to the peer `to`.
     pub(crate) fn transfer_leader(&mut self, to: PeerId) -> Admission {
         self.check_leads()?;
         self.node.transfer_leader(to.0).map_err(|error| match error {
             TransferError::NoLeader => self.not_leader().into(),
-            TransferError::NotVoter { .. } => self.invalid("only a voter can lead").into(),
+            TransferError::NotVoter { .. } => {
+                self.invalid(&format!("cannot transfer leader to peer {to}: not a voter")).into()
+            }
         })
     }
 
-    /// Hands it over to whichever member can take it, but to none on these stores.
+    /// Starts a leader transfer to any suitable voter that is not on one of the `stopping` stores.
     pub(crate) fn hand_over(&mut self, stopping: &[StoreId]) {
         let stops = |member: &&Member| stopping.contains(&member.store_id);
         let except = self.region.peers.iter().filter(stops).map(|member| member.id.0).collect();
@@ -66,7 +69,7 @@ impl Peer {
         }
     }
 
-    /// Checks that the peer leads and that the region has exactly this epoch.
+    /// Checks that the peer is the leader and that `epoch` matches the region's epoch exactly.
     pub(crate) fn check_leads_at(&self, epoch: RegionEpoch) -> Admission {
         self.check_leads()?;
         if epoch == self.region.epoch { Ok(()) } else { Err(Rejection::StaleEpoch) }
@@ -91,19 +94,19 @@ impl Peer {
             ProposeError::TooLarge { bytes, .. } => {
                 RegionError::RaftEntryTooLarge { region, size: bytes as u64 }.into()
             }
-            // Soon somebody else leads, or this one again.
+            // The transfer ends soon, so the client should look up the leader and retry.
             ProposeError::TransferInProgress => self.not_leader().into(),
             ProposeError::Busy { .. } => {
-                self.busy("too many proposals are not committed yet").into()
+                self.busy("too many uncommitted proposals").into()
             }
             ProposeError::ConfChangePending => {
-                self.busy("a change of the members is under way").into()
+                self.busy("another conf change is in progress").into()
             }
             ProposeError::ConfChangeInvalid(reason) => self.invalid(reason).into(),
         })
     }
 
-    /// The error for those who believe in another region.
+    /// Returns an `EpochNotMatch` error with the peer's current region.
     pub(crate) fn epoch_not_match(&self) -> RegionError {
         RegionError::EpochNotMatch { regions: vec![Region::clone(&self.region)] }
     }

@@ -15,16 +15,17 @@ use crate::{
 #[derive(Debug)]
 struct Read {
     token: Token,
-    /// The range that the reader believes in.
+    /// The region epoch version in the request.
     version: u64,
-    /// The term in which it was granted.
+    /// The term in which the read index was confirmed, or 0 until then.
     term: u64,
 }
 
 /// The pending reads of a peer, by stage.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
-    /// Reads that arrived before this leader committed an entry. Raft cannot take them yet.
+    /// Reads that arrived before this leader committed an entry in its term. Raft cannot accept
+    /// them yet.
     deferred: Vec<Read>,
     /// Reads that wait for a read index, by their Raft context.
     requested: BTreeMap<u64, Read>,
@@ -53,7 +54,8 @@ impl ReadQueue {
 }
 
 impl Peer {
-    /// Asks whether a read may see the state, and from which index on.
+    /// Requests a read index from Raft. Only the leader accepts the read, unless `replica_read` is
+    /// set.
     pub(crate) fn read(&mut self, version: u64, token: Token, replica_read: bool) -> Admission {
         if !replica_read {
             self.check_leads()?;
@@ -67,25 +69,27 @@ impl Peer {
                 Ok(())
             }
             Err(ReadError::NoLeader) => Err(self.not_leader().into()),
-            // It was just elected. Clients take a store that is busy for one with too much to do; some give up.
+            // The leader was just elected. Defer the read instead of returning `ServerIsBusy`,
+            // which clients treat as overload and some do not retry.
             Err(ReadError::NotReady) if self.reads.deferred.len() < limits::EARLY_READS_MAX => {
                 self.reads.deferred.push(Read { token, version, term: 0 });
                 Ok(())
             }
             Err(ReadError::NotReady) => {
-                Err(self.busy("nothing is committed in this term yet").into())
+                Err(self.busy("the leader has not committed an entry in its term yet").into())
             }
-            Err(ReadError::Busy) => Err(self.busy("too many reads wait").into()),
+            Err(ReadError::Busy) => Err(self.busy("too many pending reads").into()),
         }
     }
 
-    /// The same for a transaction that reads at `ts`, at any member: who leads will be told of it.
+    /// Requests a read index for a transaction that reads at `ts`, on any replica. A follower sends
+    /// the timestamp to the leader with its ReadIndex request.
     pub(crate) fn read_at(&mut self, version: u64, token: Token, ts: TimeStamp) -> Admission {
         self.reads.max_ts = self.reads.max_ts.max(ts);
         self.read(version, token, true)
     }
 
-    /// Asks again for the reads that came too early.
+    /// Retries the reads that arrived before the leader committed an entry in its term.
     pub(super) fn retry_deferred_reads<A>(&mut self, out: &mut Vec<Output<A>>) {
         for read in std::mem::take(&mut self.reads.deferred) {
             let error = match self.read(read.version, read.token, false) {
@@ -97,8 +101,9 @@ impl Peer {
         }
     }
 
-    /// Lets the reads go whose index is applied. Each takes its engine snapshot first and is checked against the region
-    /// in that snapshot: the applier may be further than this peer knows.
+    /// Releases the reads whose read index has been applied. The driver must still validate each
+    /// read against the region state in its engine snapshot, because the applier may be ahead of
+    /// this peer.
     pub(super) fn serve_reads<A>(&mut self, out: &mut Vec<Output<A>>) {
         if self.lifecycle.installing().is_some() {
             return;

@@ -24,7 +24,7 @@ pub(super) struct UnpersistedReady {
     number: u64,
     ticket: Ticket,
     messages: Vec<Message>,
-    /// To be installed when it is durable that the log begins after it.
+    /// A snapshot to install once the log reset to its index is durable.
     snapshot: Option<Box<Descriptor>>,
 }
 
@@ -32,22 +32,25 @@ pub(super) struct UnpersistedReady {
 #[derive(Debug)]
 pub(crate) struct Persisting {
     ready: UnpersistedReady,
-    /// Members to whom a snapshot can't be sent now.
+    /// The peers whose snapshots were not sent because of the concurrency limit.
     unsent: Vec<u64>,
-    /// Whether it has to be synced; otherwise it is durable when those before it are.
+    /// Whether the Ready needs an fsync. If not, it counts as durable once all earlier Readies are.
     pub(crate) must_sync: bool,
 }
 
 impl Persisting {
-    /// The region of the snapshot that the Ready starts to install.
+    /// Returns the region of the snapshot that the Ready starts to install, if any.
     pub(crate) fn snapshot_region(&self) -> Option<&Region> {
         self.ready.snapshot.as_ref().map(|snapshot| &snapshot.region)
     }
 }
 
 impl Peer {
-    /// Takes one Ready: adds what it persists to `batch` and performs the parts that wait for nothing. The core must not
-    /// be used before the batch is appended and [`Peer::appended`] is told. Snapshots go to whom `may_send` says.
+    /// Takes one Ready from Raft, adds its log writes to `batch`, and emits the outputs that do not
+    /// depend on persistence. A snapshot is sent only if `may_send` returns true for its recipient.
+    ///
+    /// The caller must append the batch and call [`Peer::appended`] before it uses the Raft node
+    /// again.
     pub(crate) fn take_ready<A>(
         &mut self,
         batch: &mut LogBatch,
@@ -76,7 +79,7 @@ impl Peer {
                 let descriptor = Descriptor::decode(&snapshot.data)
                     .map_err(|error| Error::damaged(region, error))?;
                 if descriptor.applied.index != snapshot.meta.index {
-                    return Err(Error::damaged(region, DecodeError::Invalid("snapshot's index")));
+                    return Err(Error::damaged(region, DecodeError::Invalid("snapshot index")));
                 }
                 batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
                 let descriptor = Box::new(descriptor);
@@ -113,7 +116,7 @@ impl Peer {
         Ok(Some(Persisting { ready, unsent, must_sync }))
     }
 
-    /// The batch of a Ready is appended, as `ticket`.
+    /// Records that a Ready's log writes were appended with `ticket`.
     pub(crate) fn appended(&mut self, persisting: Persisting, ticket: Ticket) {
         let Persisting { mut ready, unsent, must_sync } = persisting;
         let before = self.unpersisted.back().map_or(Ticket(0), |ready| ready.ticket);
@@ -124,7 +127,8 @@ impl Peer {
         }
     }
 
-    /// Everything up to `ticket` is durable: performs what has waited for that. Returns whether anything had.
+    /// Completes the Readies that are durable up to `ticket`, and sends their messages. Returns
+    /// whether there were any.
     pub(crate) fn synced<A>(&mut self, ticket: Ticket, out: &mut Vec<Output<A>>) -> bool {
         let mut any = false;
         while let Some(ready) = self.unpersisted.pop_front_if(|ready| ready.ticket <= ticket) {
@@ -142,13 +146,13 @@ impl Peer {
         any
     }
 
-    /// Whether Readies wait for the disk.
+    /// Returns whether any Ready is waiting for an fsync.
     pub(crate) fn has_unpersisted_ready(&self) -> bool {
         !self.unpersisted.is_empty()
     }
 
-    /// Answers what was waiting for these entries, and tells the core how far the applier is. The effects are the
-    /// store's to perform first.
+    /// Responds to the proposals for the applied entries, and advances Raft's applied index. The
+    /// store must handle the effects first.
     pub(crate) fn on_applied<A>(&mut self, applied: Applied<A>, out: &mut Vec<Output<A>>) {
         let Applied { state, answers, .. } = applied;
         self.applied = state;
@@ -158,14 +162,15 @@ impl Peer {
         for answered in answers {
             self.answer(answered, out);
         }
-        // What is left up to here has another entry in its place, or a snapshot hides what is. The former means that it
-        // never happened.
+        // Any remaining proposal up to this index was either overwritten by another entry or
+        // covered by a snapshot. An overwritten proposal definitely failed. With a snapshot, the
+        // outcome is unknown.
         while let Some((index, term, token)) = self.pop_proposal(state.index) {
             let error = if self.node.log_term(index).is_some_and(|found| found != term) {
                 self.not_leader()
             } else {
-                sometimes!("store: a write's outcome is not known because of a snapshot");
-                let reason = "a snapshot has taken the place of the entry".into();
+                sometimes!("store: write is undetermined because a snapshot covered its entry");
+                let reason = "a snapshot replaced the proposal's log entry".into();
                 RegionError::Undetermined { reason }
             };
             out.push(Output::Reply { token, result: Err(error) });
@@ -175,7 +180,7 @@ impl Peer {
         self.serve_reads(out);
     }
 
-    /// The first proposal up to `index`.
+    /// Removes and returns the first pending proposal at or below `index`.
     fn pop_proposal(&mut self, index: u64) -> Option<(u64, u64, Token)> {
         let entry = self.proposals.first_entry().filter(|entry| entry.key().0 <= index)?;
         let ((index, term), token) = entry.remove_entry();
@@ -188,7 +193,7 @@ impl Peer {
         while let Some((proposed_at, proposed_in, token)) = self.pop_proposal(index) {
             let is_it = (proposed_at, proposed_in) == (index, term);
             let result = match outcome.take_if(|_| is_it) {
-                // Another entry is in its place, so that it never happened.
+                // A different entry was committed at this index, so the proposal failed.
                 None => Err(self.not_leader()),
                 Some(Outcome::Written(answer)) => Ok(Response::Written(answer)),
                 Some(Outcome::Changed(regions)) => Ok(Response::Changed(regions)),
@@ -200,7 +205,7 @@ impl Peer {
     }
 
     fn send<A>(&self, message: Message, out: &mut Vec<Output<A>>) {
-        // Who is not known is found again when it speaks.
+        // Drop messages to an unknown peer. Its next message will provide its address.
         let Some(to) = self.find(message.to) else { return };
         let body = match message.body {
             MessageBody::ReadIndex { .. } if self.reads.max_ts() != TimeStamp::ZERO => {
@@ -215,14 +220,15 @@ impl Peer {
         out.push(self.message_to(to, body));
     }
 
-    /// Says something to a member.
+    /// Builds an output that sends `body` from this peer to the peer `to`.
     pub(crate) fn message_to<A>(&self, to: Member, body: message::MessageBody) -> Output<A> {
         let (region_id, from, epoch) = (self.region_id(), self.member(), self.region.epoch);
         Output::Send(Box::new(StoreMessage { region_id, from, to, epoch, body }))
     }
 }
 
-/// Whether a Raft message may be the first that a peer hears. A leader sends no entries before it has an answer.
+/// Returns whether a Raft message can be the first one that a new peer receives. An append with
+/// entries cannot, because a leader sends entries only after a response.
 pub(crate) fn may_create_peer(body: &MessageBody) -> bool {
     match body {
         MessageBody::Append { entries, .. } => entries.is_empty(),
@@ -231,7 +237,7 @@ pub(crate) fn may_create_peer(body: &MessageBody) -> bool {
     }
 }
 
-/// Whether a Raft message comes from a leader.
+/// Returns whether a Raft message is of a type that only a leader sends.
 pub(crate) fn is_from_leader(body: &MessageBody) -> bool {
     matches!(
         body,

@@ -1,31 +1,33 @@
-//! Up to where a peer has everything that will ever be committed in its region.
+//! Tracks a peer's resolved timestamp. The peer has applied every write that will ever commit at or
+//! below it.
 
 use types::{TimeStamp, marks::mutant};
 
-/// What is true of the region's log from some index on.
+/// A peer's resolved timestamp, and pending updates that wait for a log index to be applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
-    /// Holds for what is applied.
+    /// The resolved timestamp at the current applied index.
     ts: TimeStamp,
-    /// What will hold once an index is applied: the one that is waited for, and the newest. Under a steady load a peer that
-    /// is a little behind would never get to the newest alone.
+    /// The pending update that takes effect next, as an index and a timestamp. It is kept apart
+    /// from `newest`, because a peer that always lags slightly would never reach the newest index.
     next: Option<(u64, TimeStamp)>,
     newest: Option<(u64, TimeStamp)>,
 }
 
 impl Progress {
-    /// Of a region that a split has made: what was true of all is true of the part.
+    /// Creates the state of a split child. The parent's resolved timestamp is valid for any part of
+    /// its range.
     pub(crate) fn since_split(ts: TimeStamp) -> Progress {
         Progress { ts, ..Progress::default() }
     }
 
-    /// The timestamp; zero: nobody has said anything yet.
+    /// Returns the resolved timestamp, or zero if none is known yet.
     pub(crate) fn ts(&self) -> TimeStamp {
         self.ts
     }
 
-    /// Everything that is ever committed at or below `ts` lies at or before `index`. Returns the timestamp that holds for
-    /// what is applied, if it is another one now.
+    /// Records that `ts` is resolved once `index` is applied. Returns the new resolved timestamp if
+    /// it advanced.
     pub(crate) fn learn(&mut self, index: u64, ts: TimeStamp, applied: u64) -> Option<TimeStamp> {
         match self.next {
             None => self.next = Some((index, ts)),
@@ -34,7 +36,8 @@ impl Progress {
         self.reach(applied)
     }
 
-    /// So much is applied. Returns as [`learn`](Progress::learn).
+    /// Activates the pending updates up to the index `applied`. Returns the new resolved timestamp
+    /// if it advanced.
     pub(crate) fn reach(&mut self, applied: u64) -> Option<TimeStamp> {
         let before = self.ts;
         while let Some((index, ts)) = self.next
@@ -72,7 +75,7 @@ mod tests {
     fn it_never_goes_back() {
         let mut progress = Progress::default();
         progress.learn(1, TimeStamp(10), 1);
-        // An old lock may hold a region back where it was resolved further already.
+        // An old lock can yield a timestamp below the one that the region has already reached.
         assert_eq!(progress.learn(2, TimeStamp(5), 2), None);
         assert_eq!(progress.ts(), TimeStamp(10));
     }

@@ -7,20 +7,21 @@ use crate::{
     split_check::{SplitAim, SplitCheck, SplitLimits},
 };
 
-/// A region is looked at again when it may have grown by this share of what it should have.
+/// A region is checked again once its writes reach the target split size or key count divided by
+/// this value.
 const GROWTH_SHARE: u64 = 8;
 
 /// The result of a region's last split check, and the writes since.
 #[derive(Debug, Default)]
 pub(crate) struct ApproximateSize {
-    /// Bytes of keys and values, or 0 if unknown.
+    /// The size of keys and values in bytes, or 0 if unknown.
     pub(crate) bytes: u64,
     /// The number of keys, or 0 if unknown.
     pub(crate) keys: u64,
     written: Written,
     /// Whether the last check found the region within the limits.
     is_within_limits: bool,
-    /// The check in progress.
+    /// The kind of the split check in progress, if any.
     checking: Option<SplitAim>,
     /// Whether a request to split the region in half waits for a check.
     pub(crate) wants_half: bool,
@@ -31,7 +32,7 @@ impl ApproximateSize {
         self.written += written;
     }
 
-    /// Whether the region may have outgrown the limits.
+    /// Returns whether the region may have outgrown the limits.
     pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
         !self.is_within_limits
             || limits.split_bytes / GROWTH_SHARE <= self.written.bytes
@@ -56,7 +57,7 @@ impl ApproximateSize {
         self.checking
     }
 
-    /// Ends the check in progress and returns its aim.
+    /// Ends the check in progress and returns its kind.
     pub(crate) fn finish_check(&mut self) -> Option<SplitAim> {
         self.checking.take()
     }

@@ -26,7 +26,8 @@ impl Peer {
     pub(crate) fn start_snapshot(&mut self, now: u64) -> bool {
         let is_wanted = self.node.storage().take_wanted().is_some();
         let sender = &mut self.snapshot_sender;
-        // A removed peer has a tombstone in place of its region. The next leader generates the snapshot.
+        // A removed peer cannot generate a snapshot, because its region state is a tombstone. The
+        // next leader generates it.
         let starts = is_wanted
             && !sender.is_generating
             && !self.lifecycle.is_removed()

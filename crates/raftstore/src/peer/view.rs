@@ -1,11 +1,19 @@
-//! What others may know of a peer without asking it: where its region lies, who leads, and whether reads need no round.
+//! A peer's published view: its region, its leader and its lease. Other threads read the view
+//! without contacting the peer.
 //!
-//! A **lease** lets a reader on any thread answer by itself. It takes a snapshot of the engine *first* and looks at the
-//! lease *afterwards*: if the lease holds then, nobody else can have acknowledged a write before the snapshot. Four
-//! things end it beside time: the peer leads no more, or hands over; an entry of its term is not applied yet (it may lie
-//! behind what an earlier leader has acknowledged); a split that it has proposed is not applied yet (another store may
-//! be further, and the new region's leader may acknowledge writes to keys that are the region's here); followers have
-//! asked for reads in its term, and something committed is not applied yet (one of them may have applied and shown it).
+//! A **lease** lets any thread serve a read locally. The reader must take an engine snapshot
+//! *first* and check the lease *afterwards*. If the lease is still valid, no other leader can have
+//! acknowledged a write before the snapshot was taken.
+//!
+//! Besides expiry, a peer has no lease in these cases:
+//!
+//! - It is not the leader, or is transferring its leadership.
+//! - It has not applied an entry of its own term. It may lack writes that an earlier leader
+//!   acknowledged.
+//! - It has proposed a split that it has not applied. Another store may have applied the split, and
+//!   the child's leader may acknowledge writes to keys that still belong to the parent here.
+//! - Followers have requested read indexes in its term, and it has not applied all committed
+//!   entries. A follower may already have applied them and served them to a client.
 
 use std::sync::Arc;
 
@@ -18,56 +26,58 @@ use types::{
 use super::Peer;
 use crate::events::Output;
 
-/// What others may know of a peer.
+/// The published state of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerView {
-    /// The region as it is applied.
+    /// The region's metadata as of the applied index.
     pub region: Arc<Region>,
-    /// The peer on this store.
+    /// The ID of this store's peer.
     pub peer_id: PeerId,
-    /// Who leads, if that is known; also if it is this peer.
+    /// The region's leader, if known. It may be this peer.
     pub leader: Option<Member>,
-    /// Whether reads may be answered from what is applied.
+    /// The lease under which reads can be served locally.
     pub lease: Lease,
-    /// The term in which it leads, once it has applied an entry of it, and with it everything of earlier terms. Who decides
-    /// a write by looking at what is applied proposes it for this term.
+    /// The term in which this peer leads. It is set once the peer has applied an entry of that
+    /// term, and thus all entries of earlier terms. A caller that derives a write from the applied
+    /// state must propose it for this term.
     pub leads_in: Option<u64>,
-    /// How many snapshots have replaced its data since the store has started. `None`: one is at it, and the engine shows a
-    /// part of them.
+    /// The number of snapshots installed since the store started. It is `None` during an
+    /// installation, when the engine holds partial data.
     pub installs: Option<u32>,
-    /// Up to here its data are complete: nothing will ever be committed at or below it that is not there.
+    /// The resolved timestamp. The peer has applied every write that will ever commit at or below
+    /// it.
     pub resolved_ts: TimeStamp,
 }
 
 impl PeerView {
-    /// Whether the peer leads its region, as far as it knows.
+    /// Returns whether the peer believes that it is the leader.
     pub fn leads(&self) -> bool {
         self.leader.is_some_and(|leader| leader.id == self.peer_id)
     }
 }
 
-/// Until when reads need no round.
+/// A leader lease, which allows reads without a ReadIndex round trip.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lease {
-    /// They need one.
+    /// The peer has no lease, so reads need a ReadIndex.
     #[default]
     None,
-    /// A quorum has promised not to vote for an election timeout from the beginning of this tick of the store on, or
-    /// from later.
+    /// A quorum will not vote for another peer for at least one election timeout, counted from the
+    /// start of this store tick.
     Since(u64),
-    /// For as long as the view stands: there is nobody else.
+    /// The peer is the only voter, so the lease lasts until the view changes.
     Alone,
 }
 
-/// The view that a peer published last.
+/// Tracks the last published view, in order to detect changes.
 #[derive(Debug, Default)]
 pub(super) struct Published {
     summary: Summary,
-    /// The tick at which `leads_in` last changed.
+    /// The tick at which `leader_term` last changed.
     led_since: u64,
 }
 
-/// The parts of a view whose change must be published.
+/// The fields of a view that trigger a new publication when they change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Summary {
     epoch: RegionEpoch,
@@ -79,14 +89,14 @@ struct Summary {
 }
 
 impl Summary {
-    /// The term in which it was said to lead.
+    /// Returns the term if the peer is the leader and has applied an entry of that term.
     fn leads_in(&self) -> Option<u64> {
         self.leads.then_some(self.term)
     }
 }
 
 impl Peer {
-    /// Says what has changed of the view, if anything has. `ticks` are those of the store.
+    /// Publishes the peer's view if it has changed. `ticks` is the store's tick count.
     pub(crate) fn publish<A>(&mut self, ticks: u64, out: &mut Vec<Output<A>>) {
         if !self.lifecycle.is_initialized() {
             return;
@@ -106,7 +116,7 @@ impl Peer {
         if summary.leads_in() != self.published.summary.leads_in() {
             self.published.led_since = ticks;
         }
-        // A lease that begins, is renewed or ends says nothing new of anything else.
+        // If only the lease has changed, publish just the lease.
         if summary == (Summary { lease, ..self.published.summary }) {
             out.push(Output::Lease { region_id: self.region_id(), lease });
         } else {
@@ -124,14 +134,15 @@ impl Peer {
         self.published.summary = summary;
     }
 
-    /// Whether the peer has led since before the tick `since`, with all entries of earlier terms applied.
+    /// Returns whether the peer has been the leader since before the tick `since`, with all entries
+    /// of earlier terms applied.
     pub(crate) fn has_led_since(&self, since: u64) -> bool {
         self.check_leads().is_ok()
             && self.published.summary.leads_in() == Some(self.node.term())
             && self.published.led_since < since
     }
 
-    /// Whether it leads and has applied an entry of its term.
+    /// Returns whether the peer is the leader and has applied an entry of its term.
     fn is_up_to_date(&self) -> bool {
         let leads = self.leads() && self.lifecycle.is_active();
         leads && self.applied.term == self.node.term()
@@ -140,12 +151,12 @@ impl Peer {
     fn lease(&self, ticks: u64) -> Lease {
         let is_behind = self.applied.term != self.node.term()
             || self.applied.index < self.proposed_admin.split_index;
-        // A follower may have shown what is not applied here.
+        // A follower may have served committed entries that this leader has not applied yet.
         let shows_less = self.node.serves_followers()
             && self.applied.index < self.node.committed()
             && !mutant!("lease_behind_followers");
         if shows_less {
-            sometimes!("store: there is no lease because followers may have shown more");
+            sometimes!("store: lease is suspended because followers may have applied more");
         }
         if is_behind || shows_less || !self.lifecycle.is_active() {
             return Lease::None;

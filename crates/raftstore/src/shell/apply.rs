@@ -1,7 +1,7 @@
 //! The thread that applies committed entries.
 //!
-//! The poll thread applies short work itself when nothing was handed over that is not done yet, so that work is always
-//! done in the order in which it was given.
+//! The poll thread applies small batches inline, but only while the apply thread has no outstanding
+//! work. This preserves the submission order.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
@@ -16,15 +16,16 @@ use crate::{
     store::Input,
 };
 
-/// Entries of one piece of work that the poll thread does itself, and bytes of them; a small entry costs a few microseconds.
+/// The maximum number of entries and bytes that the poll thread applies inline. A small entry takes
+/// a few microseconds.
 const INLINE_ENTRIES: usize = 64;
 const INLINE_BYTES: usize = 64 << 10;
 
-/// Something to apply.
+/// A work item for the apply thread.
 #[derive(Debug)]
 pub(super) enum Work {
     Task(Task),
-    /// A snapshot that was received; its file is opened by who applies it.
+    /// A received snapshot to install. The applying thread opens the file.
     Install {
         peer_id: PeerId,
         descriptor: Descriptor,
@@ -32,7 +33,7 @@ pub(super) enum Work {
 }
 
 impl Work {
-    /// What it costs, in entries and their bytes; `None`: as long as it takes.
+    /// Returns the cost as a number of entries and bytes, or `None` if it is unbounded.
     fn cost(&self) -> Option<(usize, usize)> {
         match self {
             Work::Task(Task::Entries { entries, .. }) => {
@@ -50,7 +51,7 @@ impl Work {
     }
 }
 
-/// Whether the poll thread may do this itself.
+/// Returns whether `work` is small enough for the poll thread to apply inline.
 pub(super) fn is_short(work: &[Work]) -> bool {
     let sum =
         |(entries, bytes), (more_entries, more_bytes)| (entries + more_entries, bytes + more_bytes);
@@ -64,7 +65,7 @@ struct Asked {
     end: bool,
 }
 
-/// The applier, and what waits for it.
+/// The applier and its work queue.
 #[derive(Debug)]
 pub(super) struct ApplyWorker<M: Machine> {
     applier: Mutex<Applier<M>>,
@@ -85,12 +86,13 @@ impl<M: Machine> ApplyWorker<M> {
         ApplyWorker { applier: Mutex::new(applier), snapshots, asked, bell, clock, took }
     }
 
-    /// Pieces of work by the microseconds that they took, as they grow.
+    /// Returns the shared histogram of apply durations, in microseconds.
     pub(super) fn took(&self) -> Arc<Mutex<Histogram<24>>> {
         Arc::clone(&self.took)
     }
 
-    /// Does it on the caller's thread, which knows that nothing is being done by the other.
+    /// Applies `work` on the calling thread. The caller must ensure that no other thread is
+    /// applying.
     pub(super) fn apply(&self, work: Vec<Work>) -> Result<Vec<Applied<M::Answer>>> {
         let task = |work| match work {
             Work::Task(task) => Ok(task),
@@ -109,7 +111,8 @@ impl<M: Machine> ApplyWorker<M> {
         applied
     }
 
-    /// Has the thread do it. It says [`Input::Applied`] once for everything that it takes at once.
+    /// Queues `work` for the apply thread, which delivers one [`Input::Applied`] for each batch
+    /// that it dequeues.
     pub(super) fn ask(&self, work: Vec<Work>) {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         asked.work.extend(work);
@@ -122,7 +125,7 @@ impl<M: Machine> ApplyWorker<M> {
         self.bell.notify_one();
     }
 
-    /// The body of the thread.
+    /// Runs the apply thread until it is stopped or fails.
     pub(super) fn run<W>(&self, inbox: &Arc<Inbox<M::Answer, W>>) {
         loop {
             let work = {

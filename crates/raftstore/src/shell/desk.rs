@@ -1,4 +1,4 @@
-//! A store without threads: who drives its machine takes what comes in by the handles, and says what came of it.
+//! Connects a [`StoreHandle`] to a store that runs without threads, as in the simulator.
 
 use std::{collections::VecDeque, sync::Arc, task::Waker, time::Duration};
 
@@ -11,7 +11,8 @@ use super::{
 };
 use crate::store::{Input, Response, Token};
 
-/// The inner end of a [`StoreHandle`], in the place of the store's threads.
+/// The receiving end of a [`StoreHandle`]. The caller polls it for inputs and delivers the
+/// responses, in place of the store's threads.
 #[derive(Debug)]
 pub struct Desk<A, W> {
     inbox: Arc<Inbox<A, W>>,
@@ -19,7 +20,8 @@ pub struct Desk<A, W> {
 }
 
 impl<A: Send + 'static, W: Waiter<A>> Desk<A, W> {
-    /// The two ends. `views` are kept by the driver, and the names of requests come after `last`.
+    /// Creates a handle and its driver. The caller must keep `views` up to date. Request tokens
+    /// start after `last`.
     pub fn open(views: Arc<Views>, last: Token) -> (StoreHandle<A, W>, Desk<A, W>) {
         let inbox = Arc::new(Inbox::new(Room::default()));
         let (syncs, applies) = (Arc::default(), Arc::default());
@@ -27,8 +29,9 @@ impl<A: Send + 'static, W: Waiter<A>> Desk<A, W> {
         (handle, Desk { inbox, waiters: Waiters::after(last) })
     }
 
-    /// What has come in for [`Store::step`](crate::Store::step): requests, and up to where commits are over. Messages of other
-    /// stores do not come this way.
+    /// Returns the queued requests and lock scan results, as inputs for
+    /// [`Store::step`](crate::Store::step). Other items, such as messages from other stores, are
+    /// discarded.
     pub fn inputs<B>(&mut self) -> Vec<Input<B>> {
         if self.inbox.is_empty() {
             return Vec::new();
@@ -45,13 +48,13 @@ impl<A: Send + 'static, W: Waiter<A>> Desk<A, W> {
         mail.into_iter().filter_map(admit).collect()
     }
 
-    /// The store has answered a request.
+    /// Delivers the store's response to the request's waiter.
     pub fn answer(&mut self, token: Token, result: Result<Response<A>, RegionError>) {
         let waiter = self.waiters.take(token);
         wake(waiter.and_then(|waiter| waiter.answer(result)));
     }
 
-    /// A read may go on, which the store has granted in `term`.
+    /// Notifies a read's waiter that its read index was confirmed in `term` and applied.
     pub fn may_read(&mut self, token: Token, term: u64) {
         let waiter = self.waiters.take(token);
         wake(waiter.and_then(|waiter| waiter.may_read(term)));

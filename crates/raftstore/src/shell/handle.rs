@@ -1,4 +1,4 @@
-//! The way into a store, for callers on any thread.
+//! The thread-safe handle through which callers submit requests to a store.
 
 use std::{
     fmt,
@@ -18,7 +18,7 @@ use crate::{
     store::{Input, RequestKind},
 };
 
-/// A way into a store. Clones are the same way. No call blocks.
+/// A handle to a running store. Clones refer to the same store, and no method blocks.
 pub struct StoreHandle<A, W> {
     pub(super) inbox: Arc<Inbox<A, W>>,
     pub(super) views: Arc<Views>,
@@ -44,73 +44,77 @@ impl<A, W> fmt::Debug for StoreHandle<A, W> {
 }
 
 impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
-    /// Asks when a read may go on. `replica_read`: a follower may answer, after it has asked its leader.
+    /// Submits a ReadIndex request. If `replica_read` is set, a follower may serve the read.
     pub fn read(&self, (region_id, epoch): (RegionId, RegionEpoch), replica_read: bool, waiter: W) {
         self.ask(region_id, epoch, RequestKind::Read { replica_read }, waiter);
     }
 
-    /// Asks when a transaction that reads at `ts` may go on, at any member.
+    /// Submits a ReadIndex request for a transaction that reads at `ts`. Any replica may serve the
+    /// read.
     pub fn read_at(&self, (region_id, epoch): (RegionId, RegionEpoch), ts: TimeStamp, waiter: W) {
         self.ask(region_id, epoch, RequestKind::ReadAt { ts }, waiter);
     }
 
-    /// Asks for something and waits for the answer.
+    /// Submits a request. The result is delivered to `waiter`.
     pub fn ask(&self, region_id: RegionId, epoch: RegionEpoch, kind: RequestKind, waiter: W) {
         self.put(Wanted { region_id, epoch, kind, waiter: Some(waiter) });
     }
 
-    /// Does what the scheduler wants. Nobody waits; what can't be done is asked for again.
+    /// Submits a scheduler command and discards the result. The scheduler repeats commands that
+    /// have not taken effect.
     pub fn admin(&self, region_id: RegionId, epoch: RegionEpoch, kind: RequestKind) {
         self.put(Wanted { region_id, epoch, kind, waiter: None });
     }
 
-    /// Has every region reported that is led here.
+    /// Triggers a region heartbeat from every leader on this store.
     pub fn report_all(&self) {
         self.inbox.done(Mail::Done(Input::ReportAll));
     }
 
-    /// Has others lead what this store leads, while it serves on, since it is about to stop, and `stopping` with it.
-    /// [`Events::handed_over`](super::Events::handed_over) says when that is done.
+    /// Starts transferring all leaders away before a shutdown, while the store keeps serving.
+    /// Stores in `stopping` are not used as targets. The store calls
+    /// [`Events::leaders_drained`](super::Events::leaders_drained) when it is done.
     pub fn hand_over(&self, stopping: Vec<StoreId>) {
         self.inbox.done(Mail::Done(Input::HandOver { stopping }));
     }
 
-    /// A region as the scheduler knows it: what [`Events::ask_region`](super::Events::ask_region) wanted.
+    /// Delivers the scheduler's response to [`Events::fetch_region`](super::Events::fetch_region).
     pub fn region_known(&self, region: Region) {
         self.inbox.done(Mail::Done(Input::RegionKnown(region)));
     }
 
-    /// What [`Events::resolve`](super::Events::resolve) wanted, in the words of [`Input::Resolve`].
+    /// Delivers the result of [`Events::scan_locks`](super::Events::scan_locks). See
+    /// [`Input::LocksScanned`] for the arguments.
     pub fn resolve(&self, since: u64, ts: TimeStamp, held: Vec<(KeyRange, TimeStamp)>) {
         self.inbox.done(Mail::Done(Input::Resolve { since, ts, held }));
     }
 
-    /// What is known of the peers of this store.
+    /// Returns the published views of this store's peers.
     pub fn views(&self) -> &Arc<Views> {
         &self.views
     }
 
-    /// What the syncs of the Raft log have come to.
+    /// Returns the Raft log fsync statistics.
     pub fn log_syncs(&self) -> LogSyncs {
         self.syncs.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What was applied, by the microseconds that it took.
+    /// Returns a histogram of apply durations, in microseconds.
     pub fn apply_micros(&self) -> Histogram<24> {
         *self.applies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why the store has stopped, if it has.
+    /// Returns the fatal error that stopped the store, if any.
     pub fn failure(&self) -> Option<&crate::Error> {
         self.inbox.failure()
     }
 
-    /// Stops the store because somebody else has found that it can't go on.
+    /// Stops the store because of a fatal error in another component.
     pub fn fail(&self, error: crate::Error) {
         self.inbox.fail(error);
     }
 
-    /// Requests that wait.
+    /// Returns the number of requests queued in the inbox.
     pub fn waiting(&self) -> usize {
         self.inbox.requests()
     }

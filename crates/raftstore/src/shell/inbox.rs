@@ -1,4 +1,5 @@
-//! The poll thread's inbox: bounded for those outside, always open for the store's own threads.
+//! The poll thread's inbox. Requests and Raft messages are bounded, but results from the store's
+//! own threads are always accepted.
 
 use std::{
     collections::VecDeque,
@@ -19,27 +20,27 @@ use crate::{
 
 use super::waiters::Wanted;
 
-/// When a caller whom a full inbox has refused may come again: a few turns later.
+/// The retry delay suggested when the inbox is full. It covers a few loop iterations.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// What a message takes beside the data of its entries.
+/// The estimated memory overhead of a message in bytes, excluding its entry data.
 const MESSAGE_COST: usize = 256;
 
-/// Pieces of mail for which there is room without asking for memory.
+/// The queue capacity, in items, that stays allocated between loop iterations.
 const MAIL_KEPT: usize = 512;
 
-/// Something for the poll thread.
+/// An item in the poll thread's inbox.
 #[derive(Debug)]
 pub(super) enum Mail<A, W> {
-    /// A client or the scheduler wants something.
+    /// A request from a client or the scheduler.
     Request(Wanted<W>),
-    /// A message of another store.
+    /// A message from another store.
     Message(Box<StoreMessage>),
-    /// Another thread of the store has done something.
+    /// The result of background work, or another input that bypasses the limits.
     Done(Input<A>),
-    /// The apply thread has done so many pieces of work.
+    /// The apply thread's results for `count` work items.
     Applied { applied: Input<A>, pieces: usize },
-    /// The log's writer is free again.
+    /// The log thread has released the Raft log writer.
     LogIdle,
 }
 
@@ -49,12 +50,13 @@ struct Queue<A, W> {
     requests: usize,
     request_bytes: usize,
     message_bytes: usize,
-    /// The poll thread sleeps: whoever puts something rings.
+    /// Whether the poll thread is blocked on the condvar, in which case a producer must notify it.
     is_asleep: bool,
     is_closed: bool,
 }
 
-/// How many bytes may wait. One request and one message of any size may.
+/// The byte limits of the inbox. The first request and the first message are accepted regardless of
+/// their size.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
     request_bytes: usize,
@@ -77,7 +79,7 @@ impl Default for Room {
     }
 }
 
-/// What waits for the poll thread.
+/// The poll thread's input queue.
 #[derive(Debug)]
 pub(super) struct Inbox<A, W> {
     room: Room,
@@ -99,16 +101,17 @@ impl<A, W> Inbox<A, W> {
         Inbox { room, queue: Mutex::new(queue), bell: Bell::default(), failure: OnceLock::new() }
     }
 
-    /// Puts a request; gives it back with the reason if there is no room.
+    /// Enqueues a request. If the inbox is full or closed, returns the request with a
+    /// `ServerIsBusy` error.
     pub(super) fn request(&self, wanted: Wanted<W>) -> Result<(), Box<(Wanted<W>, RegionError)>> {
         let bytes = cost(&wanted.kind);
         let mut queue = self.queue();
         let reason = if queue.is_closed {
             "the store is stopping"
         } else if limits::WRITES_WAITING_MAX <= queue.requests {
-            "too many requests wait"
+            "too many pending requests"
         } else if 0 < queue.requests && self.room.request_bytes < queue.request_bytes + bytes {
-            "too many bytes wait to be written"
+            "too many pending write bytes"
         } else {
             queue.requests += 1;
             queue.request_bytes += bytes;
@@ -121,7 +124,7 @@ impl<A, W> Inbox<A, W> {
         Err(Box::new((wanted, RegionError::ServerIsBusy { reason, retry_after: RETRY_AFTER })))
     }
 
-    /// Puts as many messages as there is room for; returns how many.
+    /// Enqueues messages until the inbox is full. Returns the number of messages accepted.
     pub(super) fn messages(&self, messages: Vec<StoreMessage>) -> usize {
         let mut queue = self.queue();
         let mut taken = 0;
@@ -142,14 +145,15 @@ impl<A, W> Inbox<A, W> {
         taken
     }
 
-    /// Puts what one of the store's own threads has done.
+    /// Enqueues an item regardless of the limits, even if the inbox is closed.
     pub(super) fn done(&self, mail: Mail<A, W>) {
         let mut queue = self.queue();
         queue.mail.push_back(mail);
         self.ring(queue);
     }
 
-    /// Takes everything, into `into`, which is empty. Waits for something for as long as `patience`.
+    /// Moves all queued items to `into`, which must be empty. Waits up to `timeout` if there are
+    /// none.
     pub(super) fn take(&self, into: &mut VecDeque<Mail<A, W>>, patience: Duration) {
         let mut queue = self.queue();
         if queue.mail.is_empty() && !queue.is_closed && !patience.is_zero() {
@@ -162,30 +166,30 @@ impl<A, W> Inbox<A, W> {
         (queue.requests, queue.request_bytes, queue.message_bytes) = (0, 0, 0);
     }
 
-    /// Whether nothing waits.
+    /// Returns whether the inbox is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.queue().mail.is_empty()
     }
 
-    /// How many requests wait.
+    /// Returns the number of queued requests.
     pub(super) fn requests(&self) -> usize {
         self.queue().requests
     }
 
-    /// Takes nothing from outside any more.
+    /// Closes the inbox to new requests and messages.
     pub(super) fn close(&self) {
         let mut queue = self.queue();
         queue.is_closed = true;
         self.ring(queue);
     }
 
-    /// The store can't go on. Only the first cause counts.
+    /// Records a fatal error and closes the inbox. Only the first error is kept.
     pub(super) fn fail(&self, error: Error) {
         let _ = self.failure.set(error);
         self.close();
     }
 
-    /// Why the store can't go on.
+    /// Returns the fatal error that closed the inbox, if any.
     pub(super) fn failure(&self) -> Option<&Error> {
         self.failure.get()
     }
@@ -203,12 +207,12 @@ impl<A, W> Inbox<A, W> {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue<A, W>> {
-        // Nothing in here panics between two changes that belong together.
+        // Poisoning can be ignored, because no code panics while the queue is inconsistent.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Bytes that a request brings for the log.
+/// Returns the number of bytes that a request adds to the Raft log.
 pub(super) fn cost(kind: &RequestKind) -> usize {
     match kind {
         RequestKind::Write { command, .. } => command.len(),
@@ -216,7 +220,7 @@ pub(super) fn cost(kind: &RequestKind) -> usize {
     }
 }
 
-/// The same of a message.
+/// Returns the size of the entry or snapshot data in a message, in bytes.
 pub(super) fn message_data(message: &StoreMessage) -> usize {
     match &message.body {
         MessageBody::Raft { message, .. } => match &message.body {

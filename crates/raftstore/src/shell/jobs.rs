@@ -1,4 +1,5 @@
-//! What takes long and nobody's turn waits for: syncs of the engine, making and removing snapshots, looks at regions.
+//! Slow jobs that run off the poll thread: engine fsyncs, snapshot generation and deletion, and
+//! split checks.
 
 use std::sync::{Arc, mpsc};
 
@@ -14,7 +15,7 @@ use crate::{
     store::Input,
 };
 
-/// Something that takes long.
+/// A background job.
 #[derive(Debug)]
 pub(super) enum Job {
     SyncEngine,
@@ -24,10 +25,11 @@ pub(super) enum Job {
     CheckSplit(SplitJob),
 }
 
-/// How keys are stored at the moment: what kind of data a cluster has may be decided late.
+/// Returns the current key encoding. It is a callback because a cluster's key mode may be chosen
+/// after the store starts.
 pub type KeyFormNow = Arc<dyn Fn() -> KeyForm + Send + Sync>;
 
-/// What jobs need.
+/// The resources that background jobs use.
 #[derive(Clone)]
 pub(super) struct Tools {
     pub(super) engine: Arc<dyn Engine>,
@@ -36,7 +38,7 @@ pub(super) struct Tools {
     pub(super) key_form: KeyFormNow,
 }
 
-/// Does jobs, in order, until nobody can give any more.
+/// Runs jobs in order, until the channel is closed or a job fails.
 pub(super) fn run<A, W>(jobs: &mpsc::Receiver<Job>, tools: &Tools, inbox: &Arc<Inbox<A, W>>) {
     for job in jobs {
         match work(job, tools) {
@@ -60,8 +62,9 @@ fn work<A>(job: Job, tools: &Tools) -> Result<Option<Input<A>>> {
         Job::MakeSnapshot { region_id } => {
             let descriptor = match snapshots.make(&**engine, region_id) {
                 Ok(descriptor) => descriptor,
-                // Its file could not be written (the disk may be full), which harms nobody: it is tried again. An engine
-                // that has failed says so from now on.
+                // A failure to write the file, such as a full disk, is not fatal and the peer
+                // retries later. An engine failure is fatal. The engine keeps returning that error,
+                // so probe it to distinguish the two.
                 Err(_) => engine.snapshot().map(|_| None)?,
             };
             Ok(Some(Input::SnapshotMade { region_id, descriptor }))

@@ -1,7 +1,7 @@
-//! The thread that syncs the Raft log, and keeps house in it while nothing waits.
+//! The thread that fsyncs the Raft log, and runs log maintenance when no fsync is pending.
 //!
-//! The poll thread syncs the log itself when it has nothing else to do; it hands a sync over only if the writer is
-//! free, so that the two never wait for each other.
+//! An idle poll thread fsyncs the log inline. It does so only while the log writer is free, so the
+//! two threads never block each other.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
@@ -12,10 +12,11 @@ use types::Histogram;
 use super::inbox::{Inbox, Mail};
 use crate::store::Input;
 
-/// Bytes of housekeeping between two looks at what waits.
+/// The I/O budget of one maintenance step in bytes. The thread checks for fsync requests between
+/// steps.
 const HOUSEKEEPING_BYTES: u64 = 512 << 10;
 
-/// What the thread is asked for.
+/// The pending requests for the log thread.
 #[derive(Debug, Default)]
 struct Asked {
     sync: bool,
@@ -23,18 +24,18 @@ struct Asked {
     end: bool,
 }
 
-/// What syncs of the Raft log have come to since the store was opened.
+/// Statistics on Raft log fsyncs since the store was opened.
 #[derive(Clone, Debug, Default)]
 pub struct LogSyncs {
-    /// Syncs by the entries that they made durable.
+    /// The number of entries made durable by each fsync.
     pub entries: Histogram<16>,
-    /// Syncs by their microseconds.
+    /// The duration of each fsync, in microseconds.
     pub micros: Histogram<24>,
-    /// Entries that were appended up to the last one.
+    /// The total number of entries appended as of the last fsync.
     appended: u64,
 }
 
-/// The log's writer, and what it is asked for.
+/// The Raft log writer and the requests pending for it.
 pub(super) struct LogWriter {
     log: RaftLog,
     writer: Mutex<RaftLogWriter>,
@@ -57,12 +58,12 @@ impl LogWriter {
         LogWriter { log, writer: Mutex::new(writer), clock, done, asked, bell }
     }
 
-    /// What syncs have come to, as it grows.
+    /// Returns the shared fsync statistics.
     pub(super) fn syncs(&self) -> Arc<Mutex<LogSyncs>> {
         Arc::clone(&self.done)
     }
 
-    /// Syncs on the caller's thread, which knows that the writer is free.
+    /// Fsyncs the log on the calling thread. The caller must ensure that the writer is free.
     pub(super) fn sync(&self) -> raft_log::Result<Ticket> {
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let (appended, begin) = (self.log.statistics().entries, self.clock.monotonic());
@@ -75,12 +76,14 @@ impl LogWriter {
         Ok(ticket)
     }
 
-    /// Has the thread sync; it says [`Input::LogSynced`], and then [`Mail::LogIdle`].
+    /// Requests an fsync from the log thread, which delivers [`Input::LogSynced`] and then
+    /// [`InboxItem::LogIdle`].
     pub(super) fn ask_sync(&self) {
         self.ask(|asked| asked.sync = true);
     }
 
-    /// Has the thread keep house until something waits; it says [`Mail::LogIdle`].
+    /// Requests log maintenance, which runs until it is done or an fsync is requested. The log
+    /// thread then delivers [`InboxItem::LogIdle`].
     pub(super) fn ask_housekeeping(&self) {
         self.ask(|asked| asked.keep_house = true);
     }
@@ -94,7 +97,7 @@ impl LogWriter {
         self.bell.notify_one();
     }
 
-    /// The body of the thread.
+    /// Runs the log thread until it is stopped or fails.
     pub(super) fn run<A, W>(&self, inbox: &Arc<Inbox<A, W>>) {
         loop {
             let asked = {

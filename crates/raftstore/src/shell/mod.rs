@@ -1,4 +1,4 @@
-//! The threads of a store, and the ways in and out.
+//! The threads that drive a store, and its interfaces to the rest of the server.
 //!
 //! ```text
 //!  callers ── StoreHandle ──► inbox ──► raft-poll: Store ──► Transport, Waiters, Views, Events
@@ -10,19 +10,21 @@
 //!
 //! | thread | owns | waits for |
 //! |---|---|---|
-//! | `raft-poll` | the [`Store`](crate::Store), and with it all peers | the inbox, the next tick |
-//! | `raft-log` | the log's writer while it syncs or keeps house | the poll thread |
-//! | `raft-apply` | the [`Applier`](crate::Applier) while it works | the poll thread |
-//! | `raft-sync` | - | requests to sync the engine |
-//! | `raft-jobs` | - | requests to make and remove snapshots |
+//! | `raft-poll` | the [`Store`](crate::Store) and all of its peers | the inbox or the next tick |
+//! | `raft-log` | the Raft log writer, during an fsync or maintenance | the poll thread |
+//! | `raft-apply` | the [`Applier`](crate::Applier), while it runs tasks | the poll thread |
+//! | `raft-sync` | - | engine fsync requests |
+//! | `raft-jobs` | - | snapshot and split check jobs |
 //!
-//! A change of threads costs about as much as a third of a sync. When nothing else waits in the inbox, the poll thread
-//! therefore syncs the log and applies entries itself; under load it hands both over and goes on.
+//! A handoff to another thread costs about a third of an fsync. When the inbox is empty, the poll
+//! thread therefore fsyncs the log and applies entries inline. Under load it offloads both and
+//! keeps processing the inbox.
 //!
-//! A simulator drives the machines itself, without these threads; it has a [`Desk`] in their place.
+//! The simulator runs without these threads, and drives the state machines through a
+//! [`ManualDriver`].
 //!
-//! Everything the poll thread does not own is bounded: the inbox refuses requests and drops messages when it is full;
-//! what comes back from the other threads is as much as was handed to them.
+//! All input to the poll thread is bounded. A full inbox rejects requests and drops messages.
+//! Results from the other threads are limited by the work that the poll thread gave them.
 
 mod apply;
 mod desk;
@@ -51,57 +53,64 @@ use types::{Bytes, KeyRange, Region, RegionError, RegionId, TimeStamp};
 
 use crate::{RegionReport, store::Response};
 
-/// Who waits for what becomes of a request.
+/// A callback for the result of a request.
 pub trait Waiter<A>: Send + 'static {
-    /// Puts the answer. Returns who is to be woken, so that many answers can be put before anybody runs.
+    /// Stores the result and returns the waker to call. The driver can thus deliver many results
+    /// before it wakes any task.
     fn answer(self, result: Result<Response<A>, RegionError>) -> Option<Waker>;
 
-    /// A read may go on: everything that was acknowledged before it came is in the engine. The region and the term are to
-    /// be checked in the snapshot that is read ([`check_read`](crate::store::check_read)).
+    /// Signals that a read can proceed, because the engine has every write acknowledged before the
+    /// read arrived. The reader must validate the region and `term` against its engine snapshot
+    /// ([`check_read`](crate::store::check_read)).
     fn may_read(self, term: u64) -> Option<Waker>;
 }
 
-/// Who knows the transactions of a store. Called on the store's threads; must not block.
+/// The store's interface to the transaction layer. It is called on the store's threads and must not
+/// block.
 pub trait Commits: std::fmt::Debug + Send + Sync {
-    /// Somebody reads keys of `range`, in stored form, at `ts`: no transaction that chooses its commit timestamp from now on
-    /// may choose one at or below it. Says whether none has done so whose locks are still under way; if not, this is called
-    /// again.
+    /// Registers a read of the encoded key range `range` at `ts`, so that commit timestamps chosen
+    /// from now on are higher. Returns false if an in-flight lock may still commit at or below
+    /// `ts`, in which case the store calls this again later.
     fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool;
 }
 
-/// What a store tells its owner. Called on the store's threads; must not block.
+/// Callbacks for store events. They are called on the store's threads and must not block.
 pub trait Events: std::fmt::Debug + Send + Sync {
-    /// A region that is led here has changed, or was not spoken of for a while.
+    /// Sends a region heartbeat to the scheduler. A leader calls this periodically and whenever its
+    /// region changes.
     fn report(&self, report: RegionReport);
 
-    /// A region that was led here is not any more.
+    /// Called when this store's peer is no longer the leader of a region.
     fn leads_no_more(&self, region_id: RegionId) {
         let _ = region_id;
     }
 
-    /// A peer here has heard of no leader for long: what the scheduler knows of its region is wanted
-    /// ([`StoreHandle::region_known`]), if it answers. Asked again every few seconds.
+    /// Fetches a region from the scheduler, because its peer has had no leader for a long time.
+    /// Pass the result to [`StoreHandle::region_fetched`]. The store repeats the call every few
+    /// seconds.
     fn ask_region(&self, region_id: RegionId);
 
-    /// A region is large: ids for new regions that begin at `keys` are wanted, and then
-    /// [`RequestKind::Split`](crate::store::RequestKind).
+    /// Asks the scheduler for IDs for new regions that start at `keys`. The implementation must
+    /// then submit a [`RequestKind::Split`](crate::store::RequestKind).
     fn ask_split(&self, region: Region, keys: Vec<Bytes>);
 
-    /// A region that is led here was cut into these, in the order of their keys.
+    /// Reports that a region led by this store has split into `regions`, which are in key order.
     fn was_split(&self, regions: Vec<Region>);
 
-    /// It is time to look up to where the commits of the regions are over that are led here
-    /// ([`Output::Resolve`](crate::store::Output)); [`StoreHandle::resolve`] takes the answer.
+    /// Starts a lock scan to advance the resolved timestamps of regions led by this store
+    /// ([`Output::ScanLocks`](crate::store::Output)). Pass the result to
+    /// [`StoreHandle::locks_scanned`].
     fn resolve(&self, since: u64) {
         let _ = since;
     }
 
-    /// Nothing is led here any more that others could lead: what [`StoreHandle::hand_over`] wanted. `gone` regions are led
-    /// elsewhere now, and `stayed` are not, because nobody could take them over.
+    /// Called when [`StoreHandle::drain_leaders`] has finished. `transferred` regions now have a
+    /// leader on another store, and `remaining` regions could not be transferred.
     fn handed_over(&self, gone: usize, stayed: usize) {
         let _ = (gone, stayed);
     }
 
-    /// The store can't go on. Said once, after everything that waited was answered.
+    /// Called once if the store stops with a fatal error, after all pending requests have received
+    /// a response.
     fn stopped(&self, error: &crate::Error);
 }

@@ -1,15 +1,20 @@
-//! Which ticks are due.
+//! Converts elapsed time into store ticks.
 
 use std::time::Duration;
 
-/// Ticks that are made up for: less than the time after which somebody campaigns.
+/// The maximum number of ticks delivered in one batch to catch up. It must be less than the
+/// election timeout.
 const TICKS_AT_ONCE: u32 = 4;
 
-/// When the store gets its next tick, and whether the last one was late.
+/// Schedules a store's ticks.
 ///
-/// Leases and promises are counted in ticks, so that none is left out. After a long pause only a few are made up for, since
-/// the messages of that time are still to be read. A store that can't keep up makes up for none: its time goes as slowly as
-/// it works. Otherwise it would hear too little of its leaders and campaign, which is still more work, for ever.
+/// Leases and election timeouts are counted in ticks, so late ticks are normally caught up. After a
+/// long pause only a few are delivered, because the messages from that period are still
+/// unprocessed.
+///
+/// A store that is persistently late does not catch up at all, so its logical clock slows down to
+/// its processing speed. Otherwise its followers would time out and campaign, which would add load
+/// and prolong the overload indefinitely.
 #[derive(Debug)]
 pub(super) struct Pace {
     tick: Duration,
@@ -17,11 +22,11 @@ pub(super) struct Pace {
     was_late: bool,
 }
 
-/// What a store gets.
+/// The ticks that are due for delivery.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Due {
     pub(super) ticks: u32,
-    /// More time has passed than these ticks say.
+    /// Whether further ticks were due and have been skipped.
     pub(super) is_time_lost: bool,
 }
 
@@ -30,12 +35,12 @@ impl Pace {
         Pace { tick, next: now + tick, was_late: false }
     }
 
-    /// How long it is until the next tick.
+    /// Returns the time until the next tick is due.
     pub(super) fn patience(&self, now: Duration) -> Duration {
         self.next.saturating_sub(now)
     }
 
-    /// What is due now.
+    /// Returns the ticks that are due at `now`, and schedules the next one.
     pub(super) fn take(&mut self, now: Duration) -> Due {
         let is_late = self.next + self.tick <= now;
         let most = if is_late && self.was_late { 1 } else { TICKS_AT_ONCE };
@@ -69,8 +74,8 @@ mod tests {
         };
         assert_eq!([take(99), take(150), take(200)], [(0, false), (1, false), (1, false)]);
         assert_eq!([take(520), take(599), take(600)], [(3, false), (0, false), (1, false)]);
-        assert_eq!(take(5_000), (4, true), "a long pause");
+        assert_eq!(take(5_000), (4, true), "catch-up should be limited after a long pause");
         assert_eq!([take(5_300), take(5_310), take(5_600)], [(1, true), (0, false), (1, true)]);
-        assert_eq!([take(5_750), take(6_100)], [(1, false), (4, false)], "it keeps up again");
+        assert_eq!([take(5_750), take(6_100)], [(1, false), (4, false)], "catch-up should resume once the store keeps up");
     }
 }

@@ -1,4 +1,5 @@
-//! The thread that owns the store: takes what waits, steps the machine, performs what it says.
+//! The poll thread, which owns the store. It drains the inbox, steps the store and performs the
+//! store's outputs.
 
 use std::{
     collections::VecDeque,
@@ -29,16 +30,17 @@ use crate::{
     store::{DiskRoom, Input, Output, Response, Store, Token},
 };
 
-/// Pieces of mail between two turns: more only make everybody wait longer.
+/// The maximum number of inbox items per loop iteration. Larger batches only add latency.
 const MAIL_PER_TURN: usize = 4096;
 
-/// With more requests waiting the log's thread syncs: so the next ones are taken meanwhile, which is worth its wake-up.
+/// The maximum number of pending requests for an inline fsync. With more, it pays to wake the log
+/// thread, so that the poll thread can accept requests during the fsync.
 const INLINE_WAITERS: usize = 4;
 
-/// Likewise, with more bytes to write: ticks would come late, and leases end.
+/// The maximum bytes for an inline fsync. A larger one would delay ticks and let leases expire.
 const INLINE_BYTES: usize = 256 << 10;
 
-/// What the poll thread has.
+/// The store and the resources that the poll thread uses to drive it.
 pub(super) struct Poll<M: Machine, W> {
     pub(super) store: Store<M::Answer>,
     pub(super) inbox: Arc<Inbox<M::Answer, W>>,
@@ -56,27 +58,27 @@ pub(super) struct Poll<M: Machine, W> {
     pub(super) state: PollState<W>,
 }
 
-/// What the poll thread remembers between turns.
+/// The poll thread's mutable state.
 pub(super) struct PollState<W> {
     waiters: Waiters<W>,
     ticks: TickTimes,
     pace: Pace,
-    /// Something was handed to the log's thread, and the writer is not known to be free again.
+    /// Whether the log thread may still be using the log writer.
     log_busy: bool,
-    /// Something was appended since the log's thread kept house.
+    /// Whether the log has grown since the last maintenance request.
     log_grew: bool,
-    /// What was said of the disk last.
+    /// The disk space level last delivered to the store.
     disk_room: DiskRoom,
-    /// Pieces of work that were handed to the apply thread and are not done.
+    /// The number of work items outstanding on the apply thread.
     applying: usize,
-    /// What this turn has come to.
+    /// The messages to send at the end of this loop iteration.
     letters: Vec<StoreMessage>,
     wakers: Vec<Waker>,
     work: Vec<Work>,
     must_sync: bool,
-    /// Bytes that came for the log since its last sync.
+    /// The bytes received for the log since the last fsync.
     log_bytes: usize,
-    /// Reads of followers that may go on.
+    /// Follower reads that passed the timestamp check and must be released to the store.
     noted: Vec<u64>,
 }
 
@@ -101,13 +103,14 @@ impl<W> PollState<W> {
 }
 
 impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
-    /// Does what the store wants at its start, so that its regions are known when it is said to run.
+    /// Performs the store's initial outputs, so that its views are published before startup
+    /// returns.
     pub(super) fn begin(&mut self) -> Result<()> {
         self.settle()
     }
 
-    /// The body of the thread. A panic ends the store as any failure does: its other threads, and whoever waits for an
-    /// answer, would wait for ever.
+    /// Runs the poll thread. A panic stops the store like any fatal error, because the other
+    /// threads and pending requests would otherwise wait forever.
     pub(super) fn run(mut self) {
         let polled = panic::catch_unwind(AssertUnwindSafe(|| self.poll()));
         if let Err(error) = polled.unwrap_or_else(|_| Err(Error::bug())) {
@@ -116,7 +119,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         self.end();
     }
 
-    /// Turns until the inbox is closed or the store has failed.
+    /// Runs the event loop until the inbox is closed or the store fails.
     fn poll(&mut self) -> Result<()> {
         let mut mail = VecDeque::new();
         loop {
@@ -126,7 +129,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
                 self.refuse(mail);
                 return Ok(());
             }
-            // Ticks first: a lease must not seem longer than it is.
+            // Deliver ticks before messages, so that the store never overestimates a lease.
             self.tick_if_due()?;
             while !mail.is_empty() {
                 let batch = mail.len().min(MAIL_PER_TURN);
@@ -139,7 +142,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         }
     }
 
-    /// Delivers the ticks that are due. Where time is missing leases are forgotten.
+    /// Delivers the ticks that are due. If any were skipped, the store drops its leases.
     fn tick_if_due(&mut self) -> Result<()> {
         let now = self.clock.monotonic();
         let Due { ticks, is_time_lost } = self.state.pace.take(now);
@@ -188,7 +191,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         }
     }
 
-    /// Turns until there is nothing to do but wait.
+    /// Performs the store's outputs until the store has to wait for new input.
     fn settle(&mut self) -> Result<()> {
         loop {
             for output in self.store.turn()? {
@@ -236,7 +239,8 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
             Output::Install { peer_id, descriptor } => {
                 self.state.work.push(Work::Install { peer_id, descriptor });
             }
-            // The threads end after this one.
+            // A send error can be ignored, because the job threads outlive this one unless the
+            // store has failed.
             Output::SyncEngine => drop(self.syncs.send(Job::SyncEngine)),
             Output::MakeSnapshot { region_id } => {
                 drop(self.jobs.send(Job::MakeSnapshot { region_id }));
@@ -295,7 +299,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         if let MessageBody::Raft { message: raft, .. } = &message.body
             && let raft::MessageBody::Snapshot(snapshot) = &raft.body
         {
-            // What this store has put together itself can be read.
+            // Decoding cannot fail, because this store encoded the descriptor.
             let Ok(descriptor) = Descriptor::decode(&snapshot.data) else { return };
             let file = self.snapshots.made(descriptor.region.id, descriptor.applied);
             self.transport.send_snapshot(message, descriptor, file);
@@ -304,7 +308,8 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         self.state.letters.push(*message);
     }
 
-    /// Sends the letters, after the views of the same turn are known, and wakes whoever was answered.
+    /// Sends the buffered messages and wakes the completed requests. The views from this loop
+    /// iteration are already published.
     fn send(&mut self) {
         if !self.state.letters.is_empty() {
             let room = Vec::with_capacity(self.state.letters.len());
@@ -315,7 +320,8 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         }
     }
 
-    /// What never reached the store: nothing has happened.
+    /// Rejects requests that never reached the store. They had no effect, so they are safe to
+    /// retry.
     fn refuse(&mut self, mail: VecDeque<Mail<M::Answer, W>>) {
         for mail in mail {
             if let Mail::Request(Wanted { waiter: Some(waiter), .. }) = mail {
@@ -327,7 +333,8 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         }
     }
 
-    /// Answers everything that waits: nobody knows what becomes of it.
+    /// Stops the other threads and fails all pending requests. Requests that reached the store fail
+    /// as `Undetermined`.
     fn end(mut self) {
         self.inbox.close();
         for region in self.views.all() {
@@ -337,7 +344,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
         self.inbox.take(&mut mail, Duration::ZERO);
         self.refuse(mail);
         for waiter in self.state.waiters.take_all() {
-            let reason = "the store stopped in the middle of it".to_owned();
+            let reason = "the store stopped while the request was in flight".to_owned();
             self.wake(waiter.answer(Err(RegionError::Undetermined { reason })));
         }
         self.send();

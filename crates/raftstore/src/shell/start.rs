@@ -1,4 +1,4 @@
-//! Start and end of a store's threads.
+//! Starts and stops a store's threads.
 
 use std::{
     fmt, io,
@@ -28,22 +28,23 @@ use crate::{
     store::{DiskRoom, Store},
 };
 
-/// By how many percent the clocks of two stores may differ in rate.
+/// The maximum clock rate difference between two stores, in percent.
 const DRIFT_PERCENT: u32 = 5;
 
-/// Says what the disk has room for.
+/// Returns the current free disk space level.
 pub type LookAtDisk = Arc<dyn Fn() -> DiskRoom + Send + Sync>;
 
-/// How a store's threads are set.
+/// The options for starting a store.
 #[derive(Clone)]
 pub struct Options {
-    /// The store's own settings. How reads are made safe is set here: by leases.
+    /// The store's configuration. Its read mode is overridden to use leases.
     pub config: StoreConfig,
-    /// The interval of ticks.
+    /// The tick interval.
     pub tick: Duration,
-    /// How keys are stored, which says where a region may be cut.
+    /// Returns the key encoding, which determines the valid split keys.
     pub key_form: KeyFormNow,
-    /// What the disk has room for. Asked with each tick; leaders refuse what needs more.
+    /// Returns the free disk space level. It is polled on every tick, and leaders reject writes
+    /// that need more space.
     pub disk_room: LookAtDisk,
 }
 
@@ -53,32 +54,32 @@ impl fmt::Debug for Options {
     }
 }
 
-/// What a store is made of.
+/// The components that a store needs to run.
 #[derive(Debug)]
 pub struct Parts<M> {
-    /// The data.
+    /// The storage engine.
     pub engine: Arc<dyn Engine>,
-    /// The log of all regions.
+    /// The Raft log shared by all regions.
     pub log: RaftLog,
-    /// Its other end.
+    /// The writer that fsyncs and maintains `log`.
     pub log_writer: RaftLogWriter,
-    /// The files of snapshots.
+    /// The snapshot directory.
     pub snapshots: Snapshots,
-    /// What commands mean.
+    /// The state machine that applies write commands.
     pub machine: M,
-    /// The way to other stores.
+    /// The transport for messages to other stores.
     pub transport: Arc<dyn Transport>,
-    /// Who hears of what happens.
+    /// The receiver of store events.
     pub events: Arc<dyn Events>,
-    /// Who knows the store's transactions.
+    /// The transaction layer, which checks the timestamps of follower reads.
     pub commits: Arc<dyn Commits>,
-    /// The time.
+    /// The clock for ticks and leases.
     pub clock: Arc<dyn Clock>,
-    /// The store's randomness: election timeouts.
+    /// The random number generator for election timeouts.
     pub rng: runtime::Rng,
 }
 
-/// A store that runs. End it with [`stop`](StoreShell::stop).
+/// A running store and its threads. Call [`stop`](StoreShell::stop) to shut it down.
 pub struct StoreShell<A, W> {
     handle: StoreHandle<A, W>,
     threads: Vec<JoinHandle<()>>,
@@ -91,10 +92,10 @@ impl<A, W> fmt::Debug for StoreShell<A, W> {
 }
 
 impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
-    /// Opens the store that the parts remember, and starts its threads.
+    /// Opens the store from its persisted state and starts its threads.
     ///
     /// # Errors
-    /// What is remembered contradicts itself; the machine gives no thread.
+    /// Returns an error if the persisted state is inconsistent or a thread cannot be spawned.
     pub fn start<M>(options: Options, parts: Parts<M>) -> Result<StoreShell<A, W>>
     where
         M: Machine<Answer = A> + 'static,
@@ -150,7 +151,8 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             state: PollState::new(now, tick),
         };
 
-        // A store that can't begin leaves no thread behind, which would keep its files.
+        // Do this before spawning any thread, so that a failed startup leaves no thread holding the
+        // store's files open.
         poll.begin()?;
         let mut threads = Vec::new();
         let mut spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
@@ -178,22 +180,24 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         Ok(StoreShell { handle, threads })
     }
 
-    /// The way in.
+    /// Returns the handle for submitting requests.
     pub fn handle(&self) -> &StoreHandle<A, W> {
         &self.handle
     }
 
-    /// Takes nothing more, answers what waits, and ends the threads. Blocks.
+    /// Closes the inbox, responds to all pending requests, and blocks until the threads have
+    /// exited.
     pub fn stop(self) {
         self.handle.inbox.close();
         for thread in self.threads {
-            // A panic has stopped the store already.
+            // A thread that panicked has already recorded the failure.
             let _ = thread.join();
         }
     }
 }
 
-/// A body that stops the store when it panics, so that nobody waits for ever.
+/// Wraps a thread body so that a panic stops the store. Otherwise, pending requests would wait
+/// forever.
 fn guarded<A: Send + 'static, W: Waiter<A>>(
     handle: &StoreHandle<A, W>,
     body: impl FnOnce() + Send + 'static,
@@ -215,7 +219,7 @@ fn guarded<A: Send + 'static, W: Waiter<A>>(
 
 fn no_thread(name: &str, error: io::Error) -> Error {
     Error::Engine(engine::Error::Io {
-        operation: "start of a thread",
+        operation: "thread spawn",
         path: name.into(),
         source: Arc::new(error),
     })

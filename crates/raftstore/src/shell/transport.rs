@@ -1,4 +1,4 @@
-//! How messages leave a store and arrive there. `server` implements the one and uses the other.
+//! The network interfaces of a store. The server implements [`Transport`] and calls [`Inbox`].
 
 use std::{fmt, path::PathBuf};
 
@@ -6,26 +6,28 @@ use types::{PeerId, RegionId};
 
 use crate::{message::StoreMessage, snapshot::Descriptor};
 
-/// Takes messages to other stores. Lossy: what does not fit or can't be sent is dropped.
+/// Sends messages to other stores. It is lossy, and drops messages that it cannot queue or deliver.
 pub trait Transport: fmt::Debug + Send + Sync {
-    /// Sends messages, each to `message.to.store_id`, in order for each store. Never blocks.
+    /// Sends each message to `message.to.store_id`, preserving the order per store. Never blocks.
     fn send(&self, messages: Vec<StoreMessage>);
 
-    /// Sends a message that carries a Raft snapshot, and beside it the bytes of `file`. Never blocks. What became of it
-    /// is said once by [`Inbox::snapshot_sent`].
+    /// Sends a Raft snapshot message together with the contents of `file`. Never blocks. The
+    /// transport must report the result exactly once through [`Inbox::snapshot_sent`].
     fn send_snapshot(&self, message: Box<StoreMessage>, descriptor: Descriptor, file: PathBuf);
 }
 
-/// Where messages arrive. Calls never block.
+/// Receives messages and delivery results from the transport. No method blocks.
 pub trait Inbox: fmt::Debug + Send + Sync {
-    /// Messages of other stores, in order. Of a snapshot: after its file lies where
-    /// [`Snapshots::received`](crate::snapshot::Snapshots::received) says. Returns how many were taken: the store has
-    /// too much to do for the rest, which is lost.
+    /// Delivers messages from other stores, in order. Returns how many were accepted. The rest are
+    /// dropped because the store is overloaded.
+    ///
+    /// A snapshot message must be delivered only after its file is stored at
+    /// [`Snapshots::received_path`](crate::snapshot::Snapshots::received_path).
     fn deliver(&self, messages: Vec<StoreMessage>) -> usize;
 
-    /// A snapshot was sent, or is lost.
+    /// Reports whether a snapshot reached its recipient.
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool);
 
-    /// A message to this peer could not be sent.
+    /// Reports that a message to `peer` could not be sent.
     fn unreachable(&self, region_id: RegionId, peer: PeerId);
 }

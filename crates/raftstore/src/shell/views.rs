@@ -1,8 +1,9 @@
-//! What is known of the peers of a store, for readers on any thread.
+//! The published views of a store's peers, readable from any thread.
 //!
-//! A read takes a [`Moment`] first, and a snapshot of the engine after that; then it asks [`Views::check`] whether it may
-//! be answered from that snapshot. Each view has a stamp: one that was made known after the moment says nothing of the
-//! snapshot, since the entry that made it readable may have been applied in between.
+//! A local read takes a [`ReadStamp`], then an engine snapshot, and then calls [`Views::check`] to
+//! see whether it may use that snapshot. Each view is stamped when it is published. A view
+//! published after the read stamp cannot validate the snapshot, because the entry that enabled its
+//! lease may have been applied after the snapshot was taken.
 
 use std::{
     collections::BTreeMap,
@@ -22,16 +23,17 @@ use types::{Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::mutant}
 
 use crate::{Lease, PeerView};
 
-/// Ticks whose times are remembered: more than any lease lasts.
+/// The number of recent ticks whose start times are kept. It must exceed the lease duration in
+/// ticks.
 const TICKS: usize = 64;
 
-/// A lease that ends with its view only.
+/// The expiry time of a lease that lasts until its view is replaced.
 const FOR_EVER: u64 = u64::MAX;
 
-/// What is known of the peers of a store. Written by the poll thread.
+/// The views of all initialized peers on a store. Only the poll thread updates them.
 pub struct Views {
     clock: Arc<dyn Clock>,
-    /// How long a lease lasts from the beginning of its tick on.
+    /// The lease duration, measured from the start of the lease's tick.
     lease: Duration,
     stamp: AtomicU64,
     slots: RwLock<Slots>,
@@ -40,51 +42,54 @@ pub struct Views {
 #[derive(Debug, Default)]
 struct Slots {
     by_id: FxHashMap<RegionId, ArcSwap<Known>>,
-    /// By the first keys of the regions.
+    /// The region IDs, indexed by start key.
     by_start: BTreeMap<Bytes, RegionId>,
 }
 
-/// A view, and until when its lease runs.
+/// A published view, with the fields that are updated in place.
 #[derive(Debug)]
 struct Known {
     view: PeerView,
-    /// Since when it says of snapshots what it says.
+    /// The stamp at which the view was published or its lease began. The view is valid only for
+    /// snapshots taken later.
     stamp: AtomicU64,
-    /// Nanoseconds of the clock; 0: there is no lease.
+    /// The lease expiry in nanoseconds on the monotonic clock, or 0 if there is no lease.
     until: AtomicU64,
-    /// Up to where the data are complete that were applied when this was written.
+    /// The resolved timestamp of the data that was applied when this value was stored.
     resolved_ts: AtomicU64,
 }
 
-/// Which data of a region a store has. Who reads without asking the leader takes this first and a snapshot of the engine after
-/// that; if it is the same then, the snapshot does not show data that are being replaced.
+/// Identifies one incarnation of a region's data on this store. A stale read fetches it before and
+/// after taking its engine snapshot. If it is unchanged, the engine snapshot contains no partially
+/// replaced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
     peer_id: PeerId,
     installs: u32,
 }
 
-/// Before a snapshot of the engine was taken.
+/// A logical timestamp that a reader takes just before its engine snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment(u64);
 
 impl Views {
-    /// No peers; a lease lasts for `lease` from the beginning of its tick on, by `clock`.
+    /// Creates an empty set of views. A lease lasts for `lease` from the start of its tick, as
+    /// measured by `clock`.
     pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Views {
         Views { clock, lease, stamp: AtomicU64::new(0), slots: RwLock::default() }
     }
 
-    /// The present moment. To be taken before the snapshot.
+    /// Returns the current read stamp. Call this before taking the engine snapshot.
     pub fn moment(&self) -> Moment {
         Moment(self.stamp.load(Ordering::Acquire))
     }
 
-    /// The view of a region, if there is a peer of it that knows its region.
+    /// Returns the view of a region, if this store has an initialized peer of it.
     pub fn find(&self, region: RegionId) -> Option<PeerView> {
         self.with(region, |known| known.view.clone())
     }
 
-    /// The view of the region that has `key`, if it is here.
+    /// Returns the view of the region that contains `key`, if it is on this store.
     pub fn at(&self, key: &[u8]) -> Option<PeerView> {
         let slots = self.read();
         let (_, id) = slots.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
@@ -92,7 +97,7 @@ impl Views {
         view.region.range.contains(key).then_some(view)
     }
 
-    /// All views, in the order of their keys.
+    /// Returns all views in key order.
     pub fn all(&self) -> Vec<PeerView> {
         let slots = self.read();
         slots
@@ -103,8 +108,8 @@ impl Views {
             .collect()
     }
 
-    /// What has come of a region since `version` of its range: it, and as many of its neighbours to the right as there
-    /// were splits, as far as they are here.
+    /// Returns the regions that `region` has split into since epoch version `version`. These are
+    /// the region itself and one right-hand neighbour per split, as far as they are on this store.
     pub fn since(&self, region: &Arc<Region>, version: u64) -> Vec<Region> {
         let slots = self.read();
         let mut regions = vec![Region::clone(region)];
@@ -117,7 +122,8 @@ impl Views {
         regions
     }
 
-    /// Looks at the view of a region, and whether a read of a snapshot that was taken after `moment` may be answered.
+    /// Calls `inspect` with a region's view, and with whether the lease allows reading an engine
+    /// snapshot taken after `read_stamp`. Returns `None` if the region has no view.
     pub fn check<T>(
         &self,
         region: RegionId,
@@ -135,14 +141,16 @@ impl Views {
         })
     }
 
-    /// The term in which a peer leads that had applied an entry of it before `moment`: a snapshot that was taken after that
-    /// has everything of earlier terms.
+    /// Returns the term in which the region's peer leads, if it had applied an entry of that term
+    /// before `read_stamp`. An engine snapshot taken after the stamp then contains all entries of
+    /// earlier terms.
     pub fn leads_in(&self, region: RegionId, moment: Moment) -> Option<u64> {
         let of = |known: &Known| known.view.leads_in.filter(|_| known.is_older(moment));
         self.with(region, of).flatten()
     }
 
-    /// The data of a region, and up to where they are complete. `None`: they are not here, or are being replaced.
+    /// Returns the incarnation of a region's data and its resolved timestamp. Returns `None` if the
+    /// region is not on this store or is installing a snapshot.
     pub fn replica(&self, region: RegionId) -> Option<(Replica, TimeStamp)> {
         let of = |known: &Known| {
             let replica = Replica { peer_id: known.view.peer_id, installs: known.view.installs? };
@@ -151,8 +159,8 @@ impl Views {
         self.with(region, of).flatten()
     }
 
-    /// Up to where all regions with keys of `range` are complete, but those of which that is not known at all yet; zero: there
-    /// are no others.
+    /// Returns the minimum resolved timestamp of the regions that overlap `range`. Regions without
+    /// a resolved timestamp are ignored, and the result is zero if no region has one.
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         let slots = self.read();
         let regions = slots.by_start.values().filter_map(|id| slots.find(*id));
@@ -161,7 +169,7 @@ impl Views {
         TimeStamp(known.filter(|ts| *ts != 0).min().unwrap_or(0))
     }
 
-    /// These regions are complete up to these timestamps.
+    /// Updates the resolved timestamps of the given regions.
     pub fn resolve(&self, regions: &[(RegionId, TimeStamp)]) {
         let slots = self.read();
         for (region, ts) in regions {
@@ -175,7 +183,8 @@ impl Views {
         self.read().by_id.get(&region).map(|slot| look(&slot.load()))
     }
 
-    /// Makes a view known. `ticks`: when the store's ticks began. Returns whether the region was led here, and is not any more.
+    /// Publishes a view. `ticks` provides the start times for computing the lease expiry. Returns
+    /// whether the peer has lost the leadership.
     pub fn put(&self, view: PeerView, ticks: &TickTimes) -> bool {
         let until = AtomicU64::new(self.until(view.lease, ticks));
         let region = Arc::clone(&view.region);
@@ -185,7 +194,8 @@ impl Views {
         let (mut moved, mut led) = (true, false);
         if let Some(slot) = self.read().by_id.get(&region.id) {
             let before = slot.load();
-            // Who holds the old view looks at its lease last.
+            // Revoke the old view's lease. A reader that still holds the old view checks its lease
+            // last.
             before.until.store(0, Ordering::Release);
             moved = before.view.region.range.start != region.range.start;
             led = before.view.leads();
@@ -202,11 +212,12 @@ impl Views {
         led && !known.view.leads()
     }
 
-    /// Makes another lease of a region known. One that begins is for snapshots that are taken later.
+    /// Updates a region's lease. A lease that starts after a gap is valid only for engine snapshots
+    /// taken from now on.
     pub fn renew(&self, region: RegionId, lease: Lease, ticks: &TickTimes) {
         let until = self.until(lease, ticks);
         self.with(region, |known| {
-            // Whoever sees that there is a lease again sees since when.
+            // Store the stamp first, so that a reader that sees the new lease also sees its stamp.
             if until != 0 && known.until.load(Ordering::Acquire) == 0 {
                 known.stamp.store(self.next_stamp(), Ordering::Release);
             }
@@ -214,12 +225,13 @@ impl Views {
         });
     }
 
-    /// Whoever has it for a moment sees everything in a snapshot that was applied before.
+    /// Allocates a new stamp. A reader that observes it also sees all previously applied entries in
+    /// its engine snapshot.
     fn next_stamp(&self) -> u64 {
         self.stamp.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// There is no such peer any more. Who holds its view has no lease.
+    /// Removes a region's view, and revokes the lease for readers that still hold it.
     pub fn remove(&self, region: RegionId) {
         let mut slots = self.write();
         if let Some(slot) = slots.by_id.remove(&region) {
@@ -271,7 +283,7 @@ fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(FOR_EVER - 1)
 }
 
-/// When the latest ticks began.
+/// A ring buffer with the start times of the most recent ticks.
 #[derive(Debug)]
 pub struct TickTimes {
     last: u64,
@@ -279,12 +291,12 @@ pub struct TickTimes {
 }
 
 impl TickTimes {
-    /// Tick 0 begins `now`.
+    /// Creates the buffer, with tick 0 starting at `now`.
     pub fn new(now: Duration) -> TickTimes {
         TickTimes { last: 0, times: [now; TICKS] }
     }
 
-    /// The next tick begins `now`.
+    /// Records that the next tick starts at `now`.
     pub fn begin(&mut self, now: Duration) {
         self.last += 1;
         self.times[self.last as usize % TICKS] = now;

@@ -1,14 +1,14 @@
-//! Who waits for what becomes of the requests that a store has taken.
+//! Assigns tokens to requests, and keeps their waiters until the store responds.
 
 use rustc_hash::FxHashMap;
 use types::{RegionEpoch, RegionId, StoreId};
 
 use crate::store::{Request, RequestKind, Token};
 
-/// A request is for whichever store it reaches: the caller has compared the store already.
+/// Skips the store ID check, which the caller has already performed.
 const ANY_STORE: StoreId = StoreId(0);
 
-/// What somebody wants of a region.
+/// A queued request that has no token yet.
 #[derive(Debug)]
 pub(super) struct Wanted<W> {
     pub(super) region_id: RegionId,
@@ -17,7 +17,7 @@ pub(super) struct Wanted<W> {
     pub(super) waiter: Option<W>,
 }
 
-/// Those who wait, by the names of their requests.
+/// The waiters of in-flight requests, by token.
 #[derive(Debug)]
 pub(super) struct Waiters<W> {
     by_token: FxHashMap<Token, W>,
@@ -31,17 +31,18 @@ impl<W> Default for Waiters<W> {
 }
 
 impl<W> Waiters<W> {
-    /// Nobody waits. Names come after `last`.
+    /// Creates an empty set whose tokens start after `last`.
     pub(super) fn after(last: Token) -> Waiters<W> {
         Waiters { by_token: FxHashMap::default(), last }
     }
 
-    /// How many wait.
+    /// Returns the number of waiters.
     pub(super) fn len(&self) -> usize {
         self.by_token.len()
     }
 
-    /// Names a request, for the store.
+    /// Assigns a token to a request and registers its waiter. Returns the request to pass to the
+    /// store.
     pub(super) fn admit(&mut self, wanted: Wanted<W>) -> Request {
         let Wanted { region_id, epoch, kind, waiter } = wanted;
         self.last = Token(self.last.0 + 1);
@@ -52,12 +53,12 @@ impl<W> Waiters<W> {
         Request { token, region_id, epoch, store_id: ANY_STORE, kind }
     }
 
-    /// Who waits for a request, if somebody does.
+    /// Removes and returns a request's waiter, if it has one.
     pub(super) fn take(&mut self, token: Token) -> Option<W> {
         self.by_token.remove(&token)
     }
 
-    /// Everybody, in no order.
+    /// Removes and returns all waiters, in arbitrary order.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = W> + use<W> {
         std::mem::take(&mut self.by_token).into_values()
     }

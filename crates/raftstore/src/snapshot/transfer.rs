@@ -1,9 +1,12 @@
-//! The file of a snapshot on its way from one store to another: read here in pieces, written there in order.
+//! Snapshot file transfers. The sender reads the file in chunks, and the receiver writes them
+//! sequentially.
 //!
-//! A file that is being received has a temporary name of its own, so that two senders of one snapshot do not meet in
-//! it. It gets its name when all of it is durable; until then dropping it removes it, and what a crash leaves is
-//! removed by [`Snapshots::open`]. Who carries the pieces protects them with checksums: the records in the file are
-//! checked only when it is installed.
+//! Each incoming transfer uses its own temporary file, so concurrent transfers of the same snapshot
+//! do not conflict. The file is renamed once it is complete and durable. An aborted transfer
+//! deletes its file, and [`Snapshots::open`] deletes files left by a crash.
+//!
+//! The transport must checksum the chunks, because the records in the file are verified only when
+//! the snapshot is installed.
 
 use std::{
     io,
@@ -17,23 +20,24 @@ use types::{Bytes, codec::DecodeError};
 use super::{Descriptor, Snapshots, damaged, io as io_error};
 use crate::error::Result;
 
-/// Bytes between two syncs. Whoever else syncs meanwhile, above all the log, waits until the disk has written what was given
-/// to it before.
+/// The bytes written between fsyncs of an incoming file. Other fsyncs, especially those of the Raft
+/// log, have to wait for writes already issued to the disk, so this bounds their delay.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// What the name of a file that is not whole ends with.
+/// The file extension of incomplete snapshot files.
 const TEMPORARY: &str = "tmp";
 
 impl Snapshots {
-    /// The folder of the files.
+    /// Returns the snapshot directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Opens a file that was made here, to be sent. It can be read to its end even if it is removed meanwhile.
+    /// Opens a generated snapshot file for sending. It stays readable even if it is deleted during
+    /// the transfer.
     ///
     /// # Errors
-    /// It is not there, or the disk failed.
+    /// Returns an error if the file does not exist or cannot be opened.
     pub fn send(&self, path: &Path) -> Result<Sending> {
         let Some(bytes) = self.size(path)? else {
             return Err(io_error(path, io::ErrorKind::NotFound.into()));
@@ -42,10 +46,10 @@ impl Snapshots {
         Ok(Sending { path: path.to_owned(), file, bytes })
     }
 
-    /// Begins the file of a snapshot that comes from another store.
+    /// Creates the temporary file for an incoming snapshot.
     ///
     /// # Errors
-    /// The disk failed, or is full.
+    /// Returns an error if the file cannot be created, for example because the disk is full.
     pub fn receive(&self, descriptor: &Descriptor) -> Result<Receiving> {
         let path = self.received(descriptor.region.id, descriptor.applied);
         let number = self.receiving.fetch_add(1, Ordering::Relaxed);
@@ -61,12 +65,13 @@ impl Snapshots {
             synced: 0,
             is_whole: false,
         };
-        // A name that a crash has left, if nobody has opened this folder since.
+        // Truncate the file in case a crash left one with the same name.
         receiving.file.set_len(0).map_err(|error| io_error(&receiving.temporary, error))?;
         Ok(receiving)
     }
 
-    /// Removes what was being made or received when the store ended.
+    /// Deletes the temporary files of snapshots that were being generated or received when the
+    /// store stopped.
     pub(super) fn remove_leftovers(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
         for path in fs.list(dir)? {
             if path.extension().is_some_and(|extension| extension == TEMPORARY) {
@@ -77,7 +82,7 @@ impl Snapshots {
     }
 }
 
-/// The file of a snapshot that is being sent.
+/// An open snapshot file that is being sent.
 #[derive(Clone, Debug)]
 pub struct Sending {
     path: PathBuf,
@@ -86,15 +91,15 @@ pub struct Sending {
 }
 
 impl Sending {
-    /// Bytes of the file.
+    /// Returns the file size in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Up to `max` bytes from `offset` on; none at the end.
+    /// Reads up to `max` bytes at `offset`. Returns an empty buffer at the end of the file.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Returns an error if the read fails.
     pub fn read(&self, offset: u64, max: usize) -> Result<Bytes> {
         let rest = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; rest.min(max)];
@@ -103,7 +108,8 @@ impl Sending {
     }
 }
 
-/// The file of a snapshot that is being received. Dropping it before [`Receiving::finish`] removes it.
+/// A snapshot file that is being received. Dropping it before [`Receiving::finish`] deletes the
+/// file.
 #[derive(Debug)]
 pub struct Receiving {
     snapshots: Snapshots,
@@ -117,19 +123,19 @@ pub struct Receiving {
 }
 
 impl Receiving {
-    /// Bytes that are there.
+    /// Returns the number of bytes written so far.
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// Appends the next bytes.
+    /// Appends the next chunk to the file.
     ///
     /// # Errors
-    /// They are more than the snapshot has, or the disk failed or is full.
+    /// Returns an error if the data exceeds the snapshot's declared size, or if the write fails.
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let end = self.written + bytes.len() as u64;
         if self.bytes < end {
-            return Err(damaged(&self.temporary, DecodeError::Invalid("length: it is too long")));
+            return Err(damaged(&self.temporary, DecodeError::Invalid("snapshot length: exceeds the declared size")));
         }
         self.file
             .write_all_at(bytes, self.written)
@@ -142,10 +148,10 @@ impl Receiving {
         Ok(())
     }
 
-    /// All of it is there: makes it durable under the name that [`Snapshots::received`] says.
+    /// Fsyncs the completed file and renames it to [`Snapshots::received_path`].
     ///
     /// # Errors
-    /// Bytes are missing, or the disk failed.
+    /// Returns an error if the file is incomplete, or if the fsync or rename fails.
     pub fn finish(mut self) -> Result<()> {
         if self.written != self.bytes {
             return Err(damaged(&self.temporary, DecodeError::Truncated));
@@ -164,7 +170,7 @@ impl Receiving {
 impl Drop for Receiving {
     fn drop(&mut self) {
         if !self.is_whole {
-            // A disk that refuses this too leaves a file that the next start removes.
+            // If the deletion fails, the next startup removes the file.
             let _ = self.snapshots.fs.remove(&self.temporary);
         }
     }
@@ -257,7 +263,8 @@ mod tests {
         assert_eq!(files(&fs).len(), 1);
     }
 
-    /// A crash at every operation: the file with the name is whole, and a start leaves nothing else.
+    /// Crashes at each file system operation in turn. After recovery, the snapshot file must be
+    /// either complete or absent, and no other file may remain.
     #[test]
     fn a_crash_leaves_the_whole_file_or_none() {
         let mut rng = Rng::new(1);
@@ -276,11 +283,11 @@ mod tests {
             let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new(DIR)).unwrap();
             match fs.read(&received(&snapshots)).unwrap() {
                 Some(bytes) => assert_eq!(bytes, [[1; 4_500], [2; 4_500]].concat()),
-                None => assert!(!arrived, "it was durable"),
+                None => assert!(!arrived, "a finished transfer should survive the crash"),
             }
             assert!(files(&fs).iter().all(|path| *path == received(&snapshots)));
             if arrived {
-                assert!(4 < cut, "the power did go before");
+                assert!(4 < cut, "earlier iterations should have crashed mid-transfer");
                 return;
             }
         }

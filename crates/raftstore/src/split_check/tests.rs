@@ -1,6 +1,6 @@
-//! Tests of the look at regions.
+//! Split check tests.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 use engine::{MemoryEngine, WriteBatch};
 
@@ -20,7 +20,7 @@ fn engine(pairs: impl IntoIterator<Item = (Family, Vec<u8>, usize)>) -> MemoryEn
     engine
 }
 
-/// Keys `k000`, `k001`, ..., each with a value that makes its pair 10 bytes long.
+/// Creates an engine with `count` pairs of 10 bytes each, with the keys `k000`, `k001` and so on.
 fn tens(count: usize) -> MemoryEngine {
     engine((0..count).map(|number| (Family::Default, format!("k{number:03}").into_bytes(), 6)))
 }
@@ -37,7 +37,7 @@ fn a_region_is_cut_where_its_size_passes_the_limit() {
     assert_eq!(found, SplitCheck { size: 140, keys: 14, split_keys: vec![] });
     let found = check(&engine, &all, &limits(140, 100), KeyForm::Raw).unwrap();
     assert_eq!(cuts(&found), ["k010"]);
-    // By the number of keys.
+    // The key count limit also triggers a split.
     let by_keys = SplitLimits { max_keys: 10, split_keys: 7, ..limits(u64::MAX, u64::MAX) };
     assert_eq!(cuts(&check(&engine, &all, &by_keys, KeyForm::Raw).unwrap()), ["k007"]);
 }
@@ -48,7 +48,7 @@ fn a_region_of_many_times_the_limit_is_cut_into_many() {
     let found = check(&engine, &KeyRange::all(), &limits(140, 100), KeyForm::Raw).unwrap();
     let expected: Vec<String> = (1..10).map(|tens| format!("k0{tens}0")).collect();
     assert_eq!(cuts(&found), expected);
-    // What is left at the end is not worth a region of its own.
+    // A small remainder at the end does not get its own region.
     let engine = tens(102);
     let found = check(&engine, &KeyRange::all(), &limits(140, 100), KeyForm::Raw).unwrap();
     assert_eq!(cuts(&found), expected);
@@ -59,7 +59,7 @@ fn a_region_of_many_times_the_limit_is_cut_into_many() {
 
 #[test]
 fn cuts_lie_strictly_inside_of_the_range() {
-    // One large pair, at the very start of the region.
+    // A single large pair cannot be split, even at the start key of the region.
     let engine = engine([(Family::Default, b"k".to_vec(), 1000)]);
     for start in ["", "k"] {
         let range = KeyRange::new(start, "");
@@ -74,7 +74,7 @@ fn cuts_lie_strictly_inside_of_the_range() {
     assert_eq!(cuts(&halve(&engine, &range, KeyForm::Raw).unwrap()), ["k020"]);
 }
 
-/// Versions of one key stay together, and all families count.
+/// All versions of a key must stay in one region, and all column families count towards the size.
 #[test]
 fn a_cut_is_never_between_versions_of_a_key() {
     let versioned =
@@ -89,12 +89,12 @@ fn a_cut_is_never_between_versions_of_a_key() {
     }
     let engine = engine(pairs);
     let all = KeyRange::all();
-    // A key has 584 bytes.
+    // Each user key takes 584 bytes across all versions and column families.
     let found = check(&engine, &all, &limits(1000, 590), KeyForm::Encoded).unwrap();
     assert_eq!((found.size, found.keys), (3 * 584, 3));
     assert_eq!(found.split_keys, [key::encode(b"b"), key::encode(b"c")]);
     assert_eq!(halve(&engine, &all, KeyForm::Encoded).unwrap().split_keys, [key::encode(b"b")]);
-    // One key can't be cut, whatever its versions come to.
+    // A single user key cannot be split, regardless of the size of its versions.
     let one = KeyRange::new(key::encode(b"a"), key::encode(b"b"));
     let found = check(&engine, &one, &limits(10, 5), KeyForm::Encoded).unwrap();
     assert_eq!((found.keys, found.split_keys.len()), (1, 0));
@@ -109,7 +109,7 @@ fn an_empty_region_is_left_alone() {
     assert_eq!(halve(&engine, &KeyRange::all(), KeyForm::Raw).unwrap(), nothing);
 }
 
-/// Of a region that is far from too large only the beginning is read.
+/// If a region is well below the limits, the check scans only its start and estimates the rest.
 #[test]
 fn the_size_of_a_middling_region_is_estimated() {
     let key = |number: u32| format!("k{number:05}").into_bytes();

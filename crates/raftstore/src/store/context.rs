@@ -24,7 +24,7 @@ pub(crate) struct Context<A> {
     pub(crate) peers: FxHashMap<RegionId, Box<Peer>>,
     /// Peers that may have a Ready.
     pub(super) dirty: Worklist,
-    /// Peers that get ticks. A peer that hibernates stays in the list until the next tick.
+    /// Peers that receive ticks. A peer that hibernates stays in the list until the next tick.
     pub(super) awake: Worklist,
     pub(super) ticks: u64,
     /// The outputs of the current loop iteration.
@@ -32,7 +32,7 @@ pub(crate) struct Context<A> {
 }
 
 impl<A> Context<A> {
-    /// Sends a message that belongs to no region.
+    /// Sends a store-level message, which is not addressed to any region.
     pub(super) fn send_to_store(&mut self, store: StoreId, body: MessageBody) {
         let member = |store_id| Member { store_id, ..Member::default() };
         self.out.push(Output::Send(Box::new(StoreMessage {

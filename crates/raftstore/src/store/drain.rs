@@ -1,8 +1,9 @@
 //! Transfers all leaders away from a store that is shutting down, while the store keeps serving.
 //!
-//! Each region goes to any reachable voter (`raft::Node::hand_over`), many regions at a time. If the leadership returns, the
-//! store retries a few times. The drain ends when no transferable leader is left and every pending write has its response,
-//! which follows from the new leader's first entry.
+//! Each leader is transferred to any reachable voter, for many regions concurrently. If the
+//! leadership returns, the store retries a few times. The drain ends when no transferable leader is
+//! left and every pending write has a response. The outcome of those writes is known once the new
+//! leader's first entry is applied.
 
 use std::collections::BTreeMap;
 
@@ -11,28 +12,29 @@ use types::{Peer as Member, PeerRole, RegionId, StoreId};
 use super::{Context, Output, hibernate::Hibernator};
 use crate::peer::Peer;
 
-/// How many regions are on their way at once: each needs two rounds of messages and a sync of the next leader, which they
-/// share.
+/// The maximum number of concurrent leader transfers. Each takes two message round trips and an
+/// fsync on the new leader, and concurrent transfers share those costs.
 const IN_FLIGHT_MAX: usize = 1024;
 
-/// How often a region is handed over. More often it would only wander among stores that all stop.
+/// The maximum number of transfer attempts per region. More attempts would only move the leadership
+/// between stores that are all shutting down.
 const TRIES: u32 = 3;
 
-/// What a store that is about to stop knows.
+/// The state of a leader drain.
 #[derive(Debug)]
 pub(super) struct LeaderDrain {
-    /// The stores that stop with it: nobody there takes over.
+    /// Other stores that are shutting down too. They are not used as transfer targets.
     stopping: Vec<StoreId>,
-    /// The regions that were handed over.
+    /// The transfer attempts for each region.
     tried: BTreeMap<RegionId, Tried>,
-    /// It was said that it is over.
+    /// Whether [`Output::LeadersDrained`] has been emitted.
     is_reported: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Tried {
     times: u32,
-    /// The tick of the last time.
+    /// The tick of the last attempt.
     at: u64,
 }
 
@@ -41,7 +43,8 @@ impl LeaderDrain {
         LeaderDrain { stopping, tried: BTreeMap::new(), is_reported: false }
     }
 
-    /// Hands over what is led here now, and says when it is over. Called with each tick.
+    /// Starts transfers for the remaining leaders, and reports when the drain is done. Called on
+    /// every tick.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, hibernator: &mut Hibernator) {
         let silence = u64::from(cx.config.core.election_ticks);
         let mut in_flight = 0;
@@ -73,7 +76,8 @@ impl LeaderDrain {
         }
     }
 
-    /// Whether it is worth trying to have another store lead a region.
+    /// Returns whether the region has attempts left and a responsive voter on a store that stays
+    /// up.
     fn can_transfer(&self, peer: &Peer, own: StoreId, silence: u64) -> bool {
         let times = self.tried.get(&peer.region_id()).map_or(0, |tried| tried.times);
         let is_there = |id: u64| {
@@ -87,8 +91,8 @@ impl LeaderDrain {
         times < TRIES && !peer.lifecycle.is_removed() && peer.region.peers.iter().any(can_lead)
     }
 
-    /// Whether a region that was handed over has no new leader yet that this store knows, or owes somebody the answer to a
-    /// write. An election that takes longer than others is not waited for.
+    /// Returns whether any transferred region still has no known leader or has pending proposals.
+    /// The drain waits at most two election timeouts for each region.
     fn awaits_successors<A>(&self, cx: &Context<A>) -> bool {
         let timeout = 2 * u64::from(cx.config.core.election_ticks);
         self.tried.iter().any(|(region_id, tried)| {

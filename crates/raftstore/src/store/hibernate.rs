@@ -1,16 +1,19 @@
 //! Hibernation: an idle region costs no ticks and no messages.
 //!
-//! The leader decides. After [`StoreConfig::sleep_ticks`](crate::StoreConfig) without traffic, or sooner if many regions
-//! are awake, a leader whose members are caught up sends [`MessageBody::Sleep`] and hibernates. The message tells a
-//! follower the leader and the commit index. The follower applies its log and hibernates too, or else sends
+//! The leader decides when to hibernate. After [`StoreConfig::hibernate_ticks`](crate::StoreConfig)
+//! without traffic, or sooner if many regions are awake, a leader whose members are caught up sends
+//! [`MessageBody::Hibernate`] and hibernates. The message gives each follower the leader's ID and
+//! the commit index. The follower applies its log and hibernates too, or else sends
 //! [`MessageBody::Wake`]. Any request or message wakes a peer.
 //!
-//! A hibernated leader sends no heartbeats, so stores that share a hibernated region ping each other. When a store stops
-//! pinging, the followers of its regions wake and hold elections. A follower also wakes periodically unless the leader's
-//! store has confirmed its term, because the leader may be gone while its store is up.
+//! A hibernated leader sends no heartbeats, so stores that share a hibernated region ping each
+//! other. When a store stops pinging, the followers of its regions wake and hold elections. A
+//! follower also wakes periodically unless the leader's store has confirmed its term, because the
+//! leader may have been destroyed while its store is still up.
 //!
-//! Safety does not depend on hibernation. A hibernated peer merely gets no ticks. It gives up its lease first, refuses
-//! votes for longer than necessary, and contacts a quorum before its first read.
+//! Safety does not depend on hibernation, because a hibernated peer merely receives no ticks. A
+//! leader gives up its lease before it hibernates, and contacts a quorum before its first read
+//! after waking. A follower may reject votes for longer than necessary.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,38 +27,43 @@ use crate::{
     peer::Peer,
 };
 
-/// With more regions awake than this, each sleeps the sooner, and of very many as soon as it can. What a region costs while it
-/// is awake is then bounded for all of them together, whatever their number; few regions keep their leases for long.
+/// The number of awake regions above which the idle timeout shrinks, down to a single tick. This
+/// bounds the total cost of idle regions regardless of their number. On a store with few regions,
+/// leaders stay awake longer and keep their leases.
 const AWAKE_CHEAP: u64 = 128;
 
-/// Ticks after which a follower says that it can't sleep.
+/// The number of ticks that a follower has to finish its work after its leader hibernates. After
+/// that, it wakes the leader.
 const PENDING_TICKS_MAX: u32 = 4;
 
-/// Ticks between two looks whether a region has slept all the time, and can do without the memory that it works with.
+/// The interval between shrink checks, in ticks. A peer that stayed hibernated for a whole interval
+/// frees its buffers.
 const SHRINK_TICKS: u64 = 50;
 
-/// How many regions sleep, and what is known of the stores that answer for them. Which ones they are is noted in the peers.
+/// Manages hibernation for a store, and tracks the liveness of other stores. Each peer holds its
+/// own hibernation state.
 #[derive(Debug, Default)]
 pub(crate) struct Hibernator {
-    /// By the store of their leader.
+    /// The number of hibernated regions, by the store of their leader.
     by_leader: BTreeMap<StoreId, usize>,
-    /// By the other stores that have them.
+    /// The number of hibernated regions shared with each other store.
     partners: BTreeMap<StoreId, usize>,
-    /// The tick at which each store was last heard of.
+    /// The tick of the last message from each store.
     heard: BTreeMap<StoreId, u64>,
-    /// The last region of which it was looked whether its follower sleeps for too long, by its first key.
+    /// The start key of the last region that `wake_unconfirmed` checked.
     scan_cursor: Option<Bytes>,
-    /// Regions that wake now and then, and keep the memory of one at work: each with the tick at which it is looked at next.
+    /// Recently woken regions that still hold their buffers, each with the tick of its next shrink
+    /// check.
     shrink_checks: VecDeque<(u64, RegionId)>,
 }
 
 impl Hibernator {
-    /// The number of hibernated regions.
+    /// Returns the number of hibernated regions.
     pub(super) fn count(&self) -> usize {
         self.by_leader.values().sum()
     }
 
-    /// A store has said something.
+    /// Records that a message from `store` arrived at the tick `now`.
     pub(super) fn hear(&mut self, store: StoreId, now: u64) {
         self.heard.insert(store, now);
     }
@@ -64,12 +72,12 @@ impl Hibernator {
         self.heard.get(&store).map_or(u64::MAX, |heard| now - heard)
     }
 
-    /// Whether a store has been heard of lately.
+    /// Returns whether `store` has sent a message within the store timeout.
     pub(super) fn hears(&self, config: &StoreConfig, now: u64, store: StoreId) -> bool {
         self.silence(store, now) < config.silence_ticks
     }
 
-    /// Whether the stores of all other members have been heard of lately.
+    /// Returns whether the stores of all other members of the peer's region are reachable.
     pub(super) fn hears_all(&self, config: &StoreConfig, now: u64, peer: &Peer) -> bool {
         other_stores(peer, config.store_id).all(|store| self.hears(config, now, store))
     }
@@ -78,7 +86,8 @@ impl Hibernator {
         *self.by_leader.entry(leader).or_default() += 1;
         for store in others {
             *self.partners.entry(store).or_default() += 1;
-            // Who falls asleep at the same moment has not pinged yet.
+            // The other store hibernates the region at the same time and has not pinged yet, so
+            // restart its timeout.
             self.heard.insert(store, now);
         }
     }
@@ -88,10 +97,10 @@ impl Hibernator {
         others.for_each(|store| take_one(&mut self.partners, store));
     }
 
-    /// Something is wanted of a peer, or said to it by somebody who does not lead.
+    /// Wakes a peer for a request, or for a message that is not from its leader.
     pub(crate) fn wake<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get(&region_id) else { return };
-        // A follower needs to hear of its leader again, before it campaigns.
+        // Wake the leader too, so that the follower gets a heartbeat before its election timeout.
         if !peer.hibernation.is_awake()
             && let Some(to) = peer.find(peer.node.role().leader)
             && !peer.leads()
@@ -101,7 +110,8 @@ impl Hibernator {
         self.wake_quietly(cx, region_id);
     }
 
-    /// The leader of a peer is awake, and has said something to it.
+    /// Wakes a peer without notifying its leader, for a message that shows that the leader is
+    /// awake.
     pub(super) fn wake_quietly<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         if let Some(leader) = peer.hibernation.wake() {
@@ -124,14 +134,14 @@ impl Hibernator {
         }
         let others = other_stores(peer, cx.config.store_id);
         self.add(leader.store_id, others, cx.ticks);
-        // Its lease is given up, which others have to know.
+        // The leader has given up its lease, so its view must be published again.
         if peer.leads() {
             cx.dirty.note(region_id);
         }
     }
 
-    /// Has regions give back the memory that they work with, if they have slept since they were looked at last. What wakes
-    /// every second would only ask for it again.
+    /// Frees the buffers of peers that have stayed hibernated since their last check. A peer that
+    /// wakes frequently keeps its buffers, because it would only reallocate them.
     fn shrink_hibernated<A>(&mut self, cx: &mut Context<A>) {
         let now = cx.ticks;
         while let Some((_, region_id)) = self.shrink_checks.pop_front_if(|(due, _)| *due <= now) {
@@ -148,7 +158,7 @@ impl Hibernator {
         }
     }
 
-    /// Lets these regions sleep, which are led here and have nothing to do.
+    /// Hibernates the given idle leaders and notifies their followers, with one message per store.
     pub(super) fn hibernate_leaders<A>(&mut self, cx: &mut Context<A>, idle: Vec<RegionId>) {
         let mut told = BTreeMap::<StoreId, Vec<Asleep>>::new();
         for region_id in idle {
@@ -165,7 +175,7 @@ impl Hibernator {
         }
     }
 
-    /// Handles a leader's notice that it hibernates.
+    /// Handles a leader's notice that it has hibernated.
     pub(super) fn on_leader_hibernated<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -186,7 +196,8 @@ impl Hibernator {
         self.try_hibernate(cx, region_id);
     }
 
-    /// A follower whose leader sleeps does as well if it can, and wakes the leader if it can't.
+    /// Hibernates a follower whose leader has hibernated, if it has no pending work. If it stays
+    /// busy for too long, wakes the leader instead.
     pub(super) fn try_hibernate<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get(&region_id) else { return };
         if peer.is_quiescent() {
@@ -196,7 +207,8 @@ impl Hibernator {
         }
     }
 
-    /// Pings the stores that have to hear of this one, and wakes whose leader's store is silent.
+    /// Pings the stores that share a hibernated region, and wakes the followers whose leader's
+    /// store is unreachable.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
         let now = cx.ticks;
         if now.is_multiple_of(cx.config.ping_ticks.max(1)) {
@@ -214,7 +226,8 @@ impl Hibernator {
             let mut woken = Vec::new();
             for (region_id, peer) in &mut cx.peers {
                 if peer.hibernation.leader_store().is_some_and(|leader| silent.contains(&leader)) {
-                    // The silence of the leader's store is one of the leader.
+                    // Count the time since the store's last message towards the follower's election
+                    // timeout.
                     peer.node.hear_silence(u32::try_from(limit).unwrap_or(u32::MAX));
                     woken.push(*region_id);
                 }
@@ -226,8 +239,8 @@ impl Hibernator {
         self.shrink_hibernated(cx);
     }
 
-    /// Wakes the followers that have not heard for long that their leaders lead (`resolved.rs`). Each is looked at once in a
-    /// period.
+    /// Wakes hibernated followers whose leader has not been confirmed recently (`resolved.rs`). The
+    /// scan is incremental, and visits each region once per recheck period.
     fn wake_unconfirmed<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
         let (period, own) = (cx.config.doze_ticks.max(1), cx.config.store_id);
         let share = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
@@ -246,16 +259,19 @@ impl Hibernator {
     }
 }
 
-/// Ticks without traffic after which a region sleeps, with so many awake; 0: never.
+/// Returns the number of idle ticks after which a region hibernates, given the number of awake
+/// regions. 0 means never.
 pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
     let (most, awake) = (u64::from(config.sleep_ticks), (awake as u64).max(AWAKE_CHEAP));
     let timeout = most * AWAKE_CHEAP.pow(2) / awake.pow(2);
-    // Whoever waits for the next heartbeat answers it as well.
+    // Staying awake only until the next heartbeat would just add a heartbeat exchange, so hibernate
+    // after one tick instead.
     let is_worth_it = u64::from(config.core.heartbeat_ticks) < timeout;
     u32::try_from(if is_worth_it { timeout } else { most.min(1) }).unwrap_or(u32::MAX)
 }
 
-/// Whether a leader has had nothing to do for long enough, and its members have everything.
+/// Returns whether a peer is a leader that has been idle for `timeout` ticks, with all members
+/// responsive and caught up.
 pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
     if timeout == 0
         || peer.hibernation.idle_ticks() < timeout
@@ -274,15 +290,15 @@ pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
     })
 }
 
-/// Whether a peer follows a leader that sleeps, and has all that this one has.
+/// Returns whether a peer follows the leader that sent `notice`, with the same term and last index.
 fn follows(peer: &Peer, asleep: Asleep) -> bool {
     peer.node.role().role == RoleKind::Follower
         && peer.node.role().leader == asleep.from.0
         && (peer.node.term(), peer.node.last_index()) == (asleep.term, asleep.index)
 }
 
-/// The heartbeat that a hibernation notice implies, if the follower is not in step with its leader. A busy store's leader
-/// may hibernate again before it sends a real one.
+/// Returns the heartbeat that a hibernation notice implies, if the follower is not in sync with its
+/// leader. A leader on a busy store may hibernate again before it sends a real heartbeat.
 pub(super) fn missed_heartbeat<A>(
     cx: &Context<A>,
     store_id: StoreId,
@@ -301,7 +317,7 @@ pub(super) fn missed_heartbeat<A>(
     })
 }
 
-/// The stores of the other members.
+/// Returns the stores of the region's other members.
 fn other_stores(peer: &Peer, own: StoreId) -> impl Iterator<Item = StoreId> {
     let stores = peer.region.peers.iter().map(|member| member.store_id);
     stores.filter(move |store| *store != own)

@@ -71,8 +71,8 @@ impl<A> Store<A> {
         } else if is_initialized {
             self.remove_data(with_own(Arc::unwrap_or_clone(peer.region), own), peer.applied, None);
         } else {
-            // The peer's votes stay in the log.
-            sometimes!("store: a peer without data is destroyed");
+            // An uninitialized peer has no data to delete. Its votes stay in the log.
+            sometimes!("store: uninitialized peer is destroyed");
         }
     }
 
@@ -105,7 +105,8 @@ impl<A> Store<A> {
     }
 }
 
-/// The region for a tombstone, which remembers who lived here though that is no member any more.
+/// Adds this store's peer to `region` if it is missing. A tombstone must record the destroyed peer,
+/// even if that peer is no longer a member.
 fn with_own(mut region: Region, own: types::Peer) -> Region {
     let is_missing = region.peers.iter().all(|peer| peer.id != own.id);
     if is_missing && !mutant!("tombstone_forgets_who_lived_there") {
@@ -114,7 +115,8 @@ fn with_own(mut region: Region, own: types::Peer) -> Region {
     region
 }
 
-/// The log of a new group. A vote that was given before is kept.
+/// Returns a batch that initializes the log of a new Raft group. An existing hard state is kept, so
+/// that an earlier vote is not lost.
 pub(crate) fn initial_log(region: RegionId, state: Option<Bytes>) -> LogBatch {
     let mut batch = LogBatch::new();
     batch.reset(region.0, FIRST_INDEX, FIRST_TERM);

@@ -1,11 +1,13 @@
-//! Routes messages from other stores, and creates or destroys peers as they require.
+//! Routes messages from other stores, and creates or destroys peers as needed.
 //!
-//! The side with the higher `conf_ver` is trusted. A store tells a stale sender that it was removed, and a peer destroys
-//! itself when a sender with a newer configuration says the same of it.
+//! When two peers disagree about membership, the one with the higher `conf_ver` wins. A store
+//! notifies a stale sender that it was removed. A peer destroys itself when it receives such a
+//! notice with a newer configuration.
 //!
-//! A message for an unknown region creates an uninitialized peer. That peer takes no entries until a snapshot arrives, but
-//! it votes: most members of a new region may have skipped the split through a snapshot of the parent, and the others need
-//! their votes. Its votes stay in the log, so that the next peer of the region on this store honours them.
+//! A message for an unknown region creates an uninitialized peer. That peer accepts no entries
+//! until a snapshot arrives, but it does vote. Its vote is needed when a majority of a new region's
+//! members skipped the split by installing a snapshot of the parent. Its votes stay in the log, so
+//! that the region's next peer on this store honours them.
 
 use std::sync::Arc;
 
@@ -60,7 +62,8 @@ impl<A> Store<A> {
             }
             MessageBody::Wake => {
                 self.hibernator.wake(&mut self.cx, region_id);
-                // A removed peer that slept meanwhile says nothing else before its next doze is over.
+                // Check whether the sender is stale. A peer that was removed while hibernated sends
+                // nothing else until its next periodic wake-up.
                 self.on_am_i_member(&message)?;
             }
             MessageBody::ReadAt { message: raft, ts } => {
@@ -83,21 +86,22 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// A message from one core of a region to another.
+    /// Routes a Raft message to its peer, after creating or replacing the peer if necessary.
     fn on_raft(&mut self, message: StoreMessage) -> Result<()> {
         let region_id = message.region_id;
         if let Some(peer) = self.cx.peers.get(&region_id) {
             if is_of_another(peer, &message) {
-                sometimes!("store: a message is for another region with the same id");
+                sometimes!("store: message is for a different region with the same ID");
                 return Ok(());
             }
             if message.to.id < peer.id {
-                // For somebody who lived here before.
+                // The message is for an older peer of this region on this store.
                 self.tell_gone(&message);
                 return Ok(());
             }
             if peer.id < message.to.id {
-                // Who lives here was removed, and somebody new was added on this store.
+                // The message is for a newer peer on this store, which implies that the local peer
+                // was removed.
                 if message.epoch.conf_ver <= peer.region.epoch.conf_ver
                     && peer.lifecycle.is_initialized()
                 {
@@ -118,7 +122,8 @@ impl<A> Store<A> {
             return Ok(());
         }
         let MessageBody::Raft { message: raft, .. } = message.body else { return Ok(()) };
-        // Also from what is refused below: a peer that has just begun knows nobody else to ask whether it is a member.
+        // Record the sender even if the message is rejected below. A new peer may know no other
+        // peer to send a stale check to.
         if peer.region.peers.iter().all(|member| member.id != message.from.id) {
             peer.addresses.insert(message.from.id, message.from);
         }
@@ -138,11 +143,12 @@ impl<A> Store<A> {
             (peer.hibernation.idle_ticks(), peer.hibernation.is_hibernated());
         let beats =
             matches!(raft.body, RaftBody::Heartbeat { .. } | RaftBody::HeartbeatResponse { .. });
-        // The answer to a heartbeat may come when the leader sleeps already.
+        // A heartbeat response can arrive after the leader has hibernated, and must not wake it.
         let is_late = is_hibernated && matches!(raft.body, RaftBody::HeartbeatResponse { .. });
         let is_answer = matches!(raft.body, RaftBody::AppendResponse { .. });
         let is_led = is_from_leader(&raft.body) && peer.node.term() <= raft.term;
-        // A learner that is removed goes on believing in its last leader: silence is what tells.
+        // A removed learner never forgets its last leader, so staleness is detected by the time
+        // since the last leader message.
         if is_led {
             peer.leaderless_ticks = 0;
         }
@@ -151,7 +157,7 @@ impl<A> Store<A> {
             Err(error) if error.class() == types::ErrorClass::Fatal => {
                 return Err(Error::Raft { region: region_id, error });
             }
-            // What makes no sense is dropped, as if it had been lost.
+            // Drop an invalid message, as if the network had lost it.
             Err(_) => {}
         }
         if is_late {
@@ -159,7 +165,8 @@ impl<A> Store<A> {
             return Ok(());
         }
         if is_answer && !is_hibernated && !peer.node.has_ready() {
-            // Enough others have said so before.
+            // The response changed nothing, for example because a quorum had already acknowledged
+            // the entry.
             peer.hibernation.set_idle_ticks(0);
             return Ok(());
         }
@@ -169,13 +176,14 @@ impl<A> Store<A> {
             self.hibernator.wake(&mut self.cx, region_id);
         }
         if beats && let Some(peer) = self.cx.peers.get_mut(&region_id) {
-            // That the leader is there is nothing to do.
+            // Heartbeats do not count as activity, so restore the idle tick count.
             peer.hibernation.set_idle_ticks(idle);
         }
         Ok(())
     }
 
-    /// Begins a peer for a region that is not here, if the message says that there should be one.
+    /// Creates an uninitialized peer for a region that is not on this store, if the message
+    /// warrants one. Returns whether a peer was created.
     fn create_peer_for_message(&mut self, message: &StoreMessage) -> Result<bool> {
         let region_id = message.region_id;
         let MessageBody::Raft { message: Message { body, .. }, range } = &message.body else {
@@ -184,21 +192,24 @@ impl<A> Store<A> {
         let snapshot = self.cx.engine.snapshot()?;
         if let Some(found) = state::region_state(&*snapshot, region_id)? {
             if found.state != PeerState::Tombstone {
-                // A split has made it, and the applier has not said so yet.
+                // A split has created the region in the engine, but the applier has not reported it
+                // yet.
                 self.keep_early_vote(message);
                 return Ok(false);
             }
-            // A removed peer must not come back. Its id is never used again, and later ones are larger.
+            // Never recreate a removed peer. Peer IDs are not reused, and newer peers have higher
+            // IDs.
             if found.buries(message.to.id, self.cx.config.store_id) {
-                sometimes!("store: a message to a removed peer is refused");
+                sometimes!("store: message to a tombstoned peer is rejected");
                 self.cx.out.extend(gone_message(message, &found.region));
                 return Ok(false);
             }
         }
         if message.epoch != RegionEpoch::default() && self.regions.overlaps(range, region_id) {
-            // It will come by a split that is not applied here yet.
+            // The range overlaps a local region, so a split that this store has not applied yet
+            // will create the peer.
             if matches!(body, RaftBody::Snapshot(_)) {
-                sometimes!("store: a snapshot comes before the split that makes its region");
+                sometimes!("store: snapshot arrives before the split that creates its region");
             }
             self.keep_early_vote(message);
             return Ok(false);
@@ -212,19 +223,21 @@ impl<A> Store<A> {
         Ok(true)
     }
 
-    /// Keeps the first vote of a region that is about to come.
+    /// Buffers a vote request for a region that a pending split will create. Other messages are
+    /// dropped.
     fn keep_early_vote(&mut self, message: &StoreMessage) {
         let MessageBody::Raft { message: raft, .. } = &message.body else { return };
         if matches!(raft.body, RaftBody::Vote { .. } | RaftBody::PreVote { .. }) {
             if self.cx.config.early_messages_max <= self.early_votes.len() {
                 self.early_votes.pop_front();
             }
-            sometimes!("store: an early message is kept");
+            sometimes!("store: early vote request is buffered");
             self.early_votes.push_back(message.clone());
         }
     }
 
-    /// Whether the peer `to` may install a snapshot, in which case its range is reserved. The leader resends a rejected one.
+    /// Returns whether the peer `to` may install a snapshot, and reserves the snapshot's range if
+    /// so. The leader resends a rejected snapshot.
     fn accepts_snapshot(&mut self, region_id: RegionId, data: &[u8], to: u64) -> bool {
         let Ok(Descriptor { region, .. }) = Descriptor::decode(data) else { return false };
         let limit = self.cx.config.snapshots_receiving_max;
@@ -232,10 +245,12 @@ impl<A> Store<A> {
             && self.regions.try_reserve_snapshot(region_id, &region.range, limit)
     }
 
-    /// A peer here was removed, as somebody says who knows the members `region` has since.
+    /// Handles a notice that the local peer was removed. `region` is the sender's newer state of
+    /// the region.
     ///
-    /// A voter does not believe a learner: of those who vote, nobody may know it yet (the learner heard it from a leader
-    /// that removes itself), and then they need this peer's vote. It asks those who vote.
+    /// A voter does not trust a notice from a learner, and asks the voters instead. The learner may
+    /// have learned of the change from a leader that removed itself. The other voters may then not
+    /// know of it yet, and may still need this peer's vote.
     fn on_gone(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
         let is_later = peer.region.epoch.conf_ver < region.epoch.conf_ver;
@@ -257,15 +272,17 @@ impl<A> Store<A> {
             self.ask_membership(region.id);
             return;
         }
-        sometimes!("store: a peer learns that it is gone");
+        sometimes!("store: peer learns of its removal from another peer");
         self.destroy_removed(region);
     }
 
-    /// The scheduler knows a region, and the peer here has heard of no leader: it goes, if its leaders went on without it.
+    /// Handles the scheduler's state of a region whose local peer has no leader. Destroys the peer
+    /// if a newer configuration excludes it.
     ///
-    /// Members have an order. Who removed this peer told the scheduler after that was applied, and so durable, where it
-    /// led. A peer without data has no members to compare: it was spoken to as one when they were `max_seen_conf_ver`, so that
-    /// later ones without it have removed it.
+    /// Configurations are ordered by `conf_ver`. A leader reports a configuration only after
+    /// applying it, so the removal is durable. An uninitialized peer has no configuration of its
+    /// own. It was a member at `max_seen_conf_ver`, so any later configuration without it proves
+    /// its removal.
     pub(super) fn on_region_known(&mut self, region: &Region) {
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
         let known = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
@@ -275,15 +292,17 @@ impl<A> Store<A> {
         if !is_later || is_member || is_another || peer.lifecycle.installing().is_some() {
             return;
         }
-        sometimes!("store: a peer learns from the scheduler that it is gone");
+        sometimes!("store: peer learns of its removal from the scheduler");
         self.destroy_removed(region);
     }
 
-    /// The peer of a region was removed: `region` is how it is since.
+    /// Destroys a peer that was removed from its region. `region` is a state of the region after
+    /// the removal.
     fn destroy_removed(&mut self, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
-        // The tombstone remembers since when, and who the members elsewhere are since: it may be asked by one of them.
-        // Of this store it remembers who goes (`destroy`). Who knew nothing of the region leaves none.
+        // Record the new `conf_ver` and the members on other stores in the tombstone, so that it
+        // can answer their stale checks. `destroy` adds the local peer. An uninitialized peer
+        // leaves no tombstone.
         if peer.lifecycle.is_initialized() {
             let store = self.cx.config.store_id;
             let elsewhere = region.peers.iter().filter(|member| member.store_id != store);
@@ -294,7 +313,8 @@ impl<A> Store<A> {
         self.destroy(region.id);
     }
 
-    /// Somebody hears of no leader. Who lives here knows, or who did: a tombstone remembers the members of its time.
+    /// Notifies the sender if it has been removed, according to the local peer or the region's
+    /// tombstone.
     fn on_am_i_member(&mut self, message: &StoreMessage) -> Result<()> {
         if self.cx.peers.contains_key(&message.region_id) {
             self.tell_gone(message);
@@ -307,13 +327,14 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// Asks the members of a region whether this store's peer still is one, and the scheduler, should none of them be left.
+    /// Asks the region's other members whether the local peer was removed. Also asks the scheduler,
+    /// in case none of those members exist any more.
     pub(super) fn ask_membership(&mut self, region_id: RegionId) {
         if mutant!("nobody_asks_whether_it_is_a_member") {
             return;
         }
         let Some(peer) = self.cx.peers.get(&region_id) else { return };
-        sometimes!("store: a peer asks whether it is a member");
+        sometimes!("store: leaderless peer checks whether it is stale");
         let others = peer.region.peers.iter().chain(peer.addresses.values());
         for to in others.filter(|member| member.id != peer.id) {
             self.cx.out.push(peer.message_to(*to, MessageBody::AmIMember));
@@ -321,15 +342,15 @@ impl<A> Store<A> {
         self.cx.out.push(Output::AskRegion { region_id });
     }
 
-    /// Tells the sender if the local peer knows that the sender was removed.
+    /// Notifies the sender if the local peer knows that the sender was removed.
     fn tell_gone(&mut self, message: &StoreMessage) {
         let peer = self.cx.peers.get(&message.region_id);
         self.cx.out.extend(peer.and_then(|peer| gone_message(message, &peer.region)));
     }
 }
 
-/// Whether a message comes from another region with the id of this one. Its sender says where it begins, unless it knows no
-/// region itself, or has had an answer before.
+/// Returns whether a message comes from a different region with the same ID. This is detectable
+/// only if the sender is initialized and the message is of a type that carries the region's range.
 fn is_of_another(peer: &Peer, message: &StoreMessage) -> bool {
     match &message.body {
         MessageBody::Raft { message: raft, range } => {
@@ -341,7 +362,8 @@ fn is_of_another(peer: &Peer, message: &StoreMessage) -> bool {
     }
 }
 
-/// The reply for a sender that `region` shows to be removed. An uninitialized region has `conf_ver` 0 and shows nothing.
+/// Returns a removal notice for the sender, if `region` is newer than the sender's epoch and
+/// excludes the sender. An uninitialized region has `conf_ver` 0, so it never yields a notice.
 fn gone_message<A>(message: &StoreMessage, region: &Region) -> Option<Output<A>> {
     let is_removed = message.epoch.conf_ver < region.epoch.conf_ver
         && region.peers.iter().all(|peer| peer.id != message.from.id);

@@ -1,11 +1,13 @@
 //! All peers of one store, as one state machine.
 //!
-//! [`Store::step`] takes one input. [`Store::turn`] then handles the Readies of all peers and batches their log writes.
-//! The store never blocks: a log sync, an apply task or a snapshot job is an output now, and its result is a later input.
-//! The applier is a separate state machine, so that it can apply entries while the store replicates later ones.
+//! [`Store::step`] takes one input. [`Store::handle_ready`] then handles the Readies of all peers
+//! and batches their log writes. The store never blocks. It emits a log fsync, an apply task or a
+//! snapshot job as an output, and receives the result as a later input. The applier is a separate
+//! state machine, so that it can apply entries while the store replicates later ones.
 //!
-//! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers (`open.rs`,
-//! `lifecycle.rs`). Every other job belongs to a component with private state, which borrows the shared `Context`.
+//! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers
+//! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component with private state, which
+//! borrows the shared `Context`.
 
 mod context;
 mod drain;
@@ -55,7 +57,7 @@ pub(crate) enum AfterSync {
     CompactLog(RegionId, PeerId, u64),
     /// Remove the log of a destroyed peer and release its ranges.
     FinishDestroy(RegionId),
-    /// Delete the files of received snapshots up to this one.
+    /// Delete the files of a region's received snapshots, up to this log position.
     DeleteSnapshot(RegionId, ApplyState),
     /// Release a range that a split gave to a child.
     ReleaseRange(KeyRange),
@@ -63,7 +65,7 @@ pub(crate) enum AfterSync {
     RestartAsSoleVoter(Region, ApplyState),
 }
 
-/// All peers of a store.
+/// The state machine that runs all peers on one store.
 pub struct Store<A> {
     pub(crate) cx: Context<A>,
     pub(crate) regions: RegionMap,
@@ -84,11 +86,11 @@ pub struct Store<A> {
     snapshots: snapshots::SnapshotScheduler,
     resolver: resolved::Resolver,
     follower_reads: reads::FollowerReads,
-    /// Set once the store is shutting down.
+    /// The leader drain, which is set once the store is shutting down.
     drain: Option<drain::LeaderDrain>,
 }
 
-/// The peers for which a tick found more work.
+/// The peers that need follow-up work after a tick, grouped by reason.
 #[derive(Default)]
 struct DuePeers {
     leaderless: Vec<RegionId>,
@@ -107,10 +109,10 @@ impl<A> std::fmt::Debug for Store<A> {
 }
 
 impl<A> Store<A> {
-    /// Takes one input.
+    /// Processes one input. Call [`Store::handle_ready`] afterwards to collect the outputs.
     ///
     /// # Errors
-    /// The store can't go on.
+    /// Returns a fatal error if the store must stop.
     pub fn step(&mut self, input: Input<A>) -> Result<()> {
         let cx = &mut self.cx;
         match input {
@@ -162,10 +164,11 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// Does what has come of the inputs so far, and says what is to be done.
+    /// Handles the Readies of all peers that the preceding inputs affected, and returns the outputs
+    /// for the driver to perform.
     ///
     /// # Errors
-    /// The store can't go on.
+    /// Returns a fatal error if the store must stop.
     pub fn turn(&mut self) -> Result<Vec<Output<A>>> {
         let mut must_sync = false;
         self.follower_reads.poll(&mut self.cx);
@@ -191,13 +194,13 @@ impl<A> Store<A> {
             self.syncing = Some(std::mem::take(&mut self.after_sync));
             self.cx.out.push(Output::SyncEngine);
         }
-        // The next turn mostly says as much.
+        // Preallocate, because the next iteration usually produces a similar number of outputs.
         let next = Vec::with_capacity(self.cx.out.len());
         Ok(std::mem::replace(&mut self.cx.out, next))
     }
 
-    /// Takes one Ready from each of these peers and appends their log writes as one batch. Returns whether the log must be
-    /// synced.
+    /// Takes one Ready from each of these peers and appends their log writes as one batch. Returns
+    /// whether the log needs an fsync.
     fn persist_readies(&mut self, dirty: &[RegionId]) -> Result<bool> {
         let mut must_sync = false;
         let mut batch = LogBatch::new();
@@ -215,7 +218,8 @@ impl<A> Store<A> {
             }
         }
         let ticket = if batch.is_empty() {
-            // A log that has failed hands out no entries. Peers that have some to apply would ask again for ever.
+            // Check for a log failure even with nothing to append. A failed log returns no entries,
+            // so peers with entries to apply would retry forever.
             self.cx.log.check()?;
             self.cx.log.durable()
         } else {
@@ -225,7 +229,7 @@ impl<A> Store<A> {
         for (region_id, ready) in persisting {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
             peer.appended(ready, ticket);
-            // Those that wait for nothing.
+            // Complete the Readies that do not have to wait for an fsync.
             let is_alone = peer.region.peers.len() == 1;
             let durable =
                 if is_alone && mutant!("alone_answers_before_sync") { ticket } else { durable };
@@ -287,7 +291,8 @@ impl<A> Store<A> {
             if peer.is_heartbeat_stale(&cx.config) {
                 due.stale_heartbeat.push(region_id);
             }
-            // A leader that is about to hibernate sends no more Raft heartbeats.
+            // Do not tick a leader that is about to hibernate, so that it sends no more Raft
+            // heartbeats.
             if hibernate::is_idle(&cx.config, idle_timeout, peer)
                 && self.hibernator.hears_all(&cx.config, cx.ticks, peer)
             {
@@ -376,7 +381,8 @@ impl<A> Store<A> {
         state: ApplyState,
     ) -> Result<()> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
-        // Followers must learn of the commit soon, because the children of a split hold elections.
+        // Broadcast the commit index immediately. Followers must apply a split promptly, because
+        // its children hold elections.
         peer.node.tell_commit();
         if !matches!(effect, Effect::CompactLog { .. }) {
             peer.drop_snapshot(&mut self.cx.out);
@@ -408,12 +414,13 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// A peer that is gone has still applied something: what a split has made of its region lives on.
+    /// Handles apply results for a peer that is not running. The children of a split must still be
+    /// created, and a recovered region must be started.
     fn on_applied_without_peer(&mut self, effects: &[Effect], applied: ApplyState) -> Result<()> {
         for effect in effects {
             match effect {
                 Effect::Split { regions } => {
-                    sometimes!("store: a peer is gone before its last split is known");
+                    sometimes!("store: peer is destroyed before its last split is reported");
                     self.post_apply_split(regions, false, TimeStamp::ZERO)?;
                 }
                 Effect::Alone { region } => {
@@ -440,7 +447,8 @@ impl<A> Store<A> {
                     }
                 }
                 AfterSync::FinishDestroy(region_id) => {
-                    // Who lives here by now is a later peer, and the log is its own (see `create_child`).
+                    // If the region has a peer again, it is a newer one that now owns the log (see
+                    // `create_child`).
                     if !self.cx.peers.contains_key(&region_id) {
                         batch.remove(region_id.0);
                     }

@@ -1,14 +1,17 @@
-//! A store as its disk remembers it.
+//! Opens a store from its persisted state, and recovers from a crash.
 //!
-//! The engine is not synced when entries are applied, so that after a crash it may lie behind the log, and the log is
-//! replayed from where it is. Three things must hold, or the store refuses to start:
+//! Applying entries does not fsync the engine. After a crash the engine can therefore lag behind
+//! the Raft log, and the log is replayed from the applied index. Recovery relies on three
+//! invariants:
 //!
-//! - what the engine has applied was in the log: entries between the two are never missing;
-//! - if the log of a region begins after what is applied, a snapshot was being installed, and its file is there, also if
-//!   the engine knows of an earlier peer only, which was destroyed;
-//! - a log without a region is one of a split that the engine has lost: it is made again when the entry is applied. If it
-//!   stands where a snapshot does that was received and refused before the split came, the region's keys tell: those that
-//!   are another region's here come by the split.
+//! - There is no gap between a region's applied index and its log. The store fails to open if
+//!   entries are missing.
+//! - If a region's log starts after the applied index, a snapshot was being installed and its file
+//!   still exists. This also holds if the engine only has the tombstone of an earlier peer.
+//! - A log without a region belongs to a split that the engine lost, and replaying the split
+//!   recreates the region. Such a log can start at the same position as a snapshot that was
+//!   received and rejected before the split. The key range distinguishes the two cases: if it
+//!   overlaps another local region, the log belongs to a split.
 
 use std::sync::Arc;
 
@@ -25,10 +28,10 @@ use crate::{
     state::{self, ApplyState, FIRST_INDEX, PeerState},
 };
 
-/// Writes the first regions of a store, each with one peer, in one batch, and syncs it.
+/// Writes the initial regions of a store to the engine in one batch, and fsyncs it.
 ///
 /// # Errors
-/// The engine failed.
+/// Returns an error if the engine fails.
 pub fn bootstrap(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     let mut batch = WriteBatch::new();
     for region in regions {
@@ -42,11 +45,11 @@ pub fn bootstrap(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
 }
 
 impl<A> Store<A> {
-    /// The store that `engine`, `log` and `snapshots` remember. Its first outputs come with the first
-    /// [`Store::turn`].
+    /// Opens the store persisted in `engine`, `log` and `snapshots`. The first call to
+    /// [`Store::handle_ready`] returns its initial outputs.
     ///
     /// # Errors
-    /// What is remembered contradicts itself; the error says what to do.
+    /// Returns an error if the persisted state is corrupt or inconsistent.
     pub fn open(
         config: StoreConfig,
         engine: Arc<dyn Engine>,
@@ -54,8 +57,9 @@ impl<A> Store<A> {
         snapshots: &Snapshots,
         rng: runtime::Rng,
     ) -> Result<Store<A>> {
-        // A killed process may have left what is not on disk yet. Logs and files are removed below because the engine has
-        // what they were for: the next crash must not take it.
+        // A killed process may have left engine writes that are not durable. The code below deletes
+        // logs and snapshot files based on the engine's contents, so those must survive the next
+        // crash.
         engine.sync()?;
         let (peers, dirty, awake) = Default::default();
         let mut store = Store {
@@ -105,8 +109,9 @@ impl<A> Store<A> {
         Ok(store)
     }
 
-    /// Has removed what no region has. A crash can take that a snapshot has made a region smaller: what it no longer has is
-    /// then nobody's, when the snapshot is installed again.
+    /// Deletes data that belongs to no region. Such data can remain if a crash interrupts the
+    /// installation of a snapshot that shrinks a region, because the repeated installation covers
+    /// only the new range.
     fn sweep(&mut self) {
         let ranges = self.regions.gaps();
         if !ranges.is_empty() {
@@ -114,7 +119,7 @@ impl<A> Store<A> {
         }
     }
 
-    /// A peer was destroyed, and perhaps not all of it was removed.
+    /// Finishes destroying a tombstoned peer, whose data or log may remain after a crash.
     fn finish_tombstone(
         &mut self,
         region: &Region,
@@ -125,12 +130,13 @@ impl<A> Store<A> {
         if applied.is_none() {
             let Some(bounds) = self.cx.log.bounds(region.id.0) else { return Ok(()) };
             if bounds.base_index < FIRST_INDEX {
-                // The votes of a later peer that has no data yet.
+                // The log holds only the votes of a newer, uninitialized peer. Keep it.
                 return Ok(());
             }
             let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
             let own = |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
-            // The log may be that of a later peer, which has acknowledged it.
+            // The log may belong to a newer peer that has acknowledged a snapshot, which must then
+            // be installed.
             if let Some(descriptor) = snapshots.find_received(region.id, stands)?
                 && own(region) < own(&descriptor.region)
             {
@@ -141,10 +147,10 @@ impl<A> Store<A> {
             self.cx.log.append(batch)?;
             return Ok(());
         }
-        // Others may live in a part of the range by now.
+        // Other regions may now own part of the range, and their data must not be deleted.
         let is_free = live.iter().all(|other| other.range.intersect(&region.range).is_empty());
         let ranges = if is_free { vec![region.range.clone()] } else { Vec::new() };
-        sometimes!("store: a peer is destroyed again after a crash");
+        sometimes!("store: peer destruction resumes after a crash");
         let applied = applied.unwrap_or_default();
         self.regions.reserve_destroying(region.id, vec![region.range.clone()], applied);
         self.cx.out.push(Output::Apply(Task::Destroy { region: region.clone(), ranges }));
@@ -159,10 +165,10 @@ impl<A> Store<A> {
     ) -> Result<()> {
         let (region_id, region) = (region.id, Arc::new(region));
         let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
-            // The state of a region is never written without the store's own peer, but as a tombstone.
+            // Only a tombstone can be written without this store's peer.
             return Err(Error::Raft {
                 region: region_id,
-                error: raft::Error::State("the store is no member"),
+                error: raft::Error::State("persisted region has no peer on this store"),
             });
         };
         let bounds = self.cx.log.bounds(region_id.0);
@@ -189,14 +195,15 @@ impl<A> Store<A> {
         self.restore_peer(region, own, applied)
     }
 
-    /// A crash came between the log, which begins after a snapshot, and the engine, which does not have it.
+    /// Restarts a snapshot installation. The store crashed after resetting the log to the snapshot,
+    /// but before the data was durable in the engine.
     fn install_again(&mut self, descriptor: crate::snapshot::Descriptor) -> Result<()> {
-        sometimes!("store: a snapshot is installed again after a crash");
+        sometimes!("store: snapshot installation resumes after a crash");
         let region = Arc::new(descriptor.region.clone());
         let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
             return Err(Error::Raft {
                 region: region.id,
-                error: raft::Error::State("the snapshot is for another store"),
+                error: raft::Error::State("received snapshot has no peer on this store"),
             });
         };
         self.regions.reserve_installing(&region);
@@ -206,8 +213,11 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// Logs of which the engine knows nothing. Those that stand where no split puts one come first: the others' keys are
-    /// compared with theirs. (Of two that a split may have made, the one with the smaller id is the older.)
+    /// Recovers regions that have a Raft log but no state in the engine.
+    ///
+    /// Logs that start at `FIRST_INDEX` may come from a split. They are handled last, so that their
+    /// ranges can be checked against all other regions. Among them, lower IDs are older and come
+    /// first.
     fn open_orphans(&mut self, snapshots: &Snapshots) -> Result<()> {
         let stands_first = |id: &u64| {
             self.cx.log.bounds(*id).is_some_and(|bounds| bounds.base_index == FIRST_INDEX)
@@ -221,13 +231,14 @@ impl<A> Store<A> {
             {
                 continue;
             }
-            // One that begins at the beginning has nothing but the votes of a peer that never had data.
+            // A log without a matching snapshot file needs no action. For example, it may hold only
+            // the votes of an uninitialized peer.
             let Some(bounds) = self.cx.log.bounds(id) else { continue };
             let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
             if let Some(descriptor) = snapshots.find_received(region_id, stands)? {
                 if self.regions.overlaps(&descriptor.region.range, region_id) {
                     sometimes!(
-                        "store: a log is a split's that the engine has lost, not a snapshot's"
+                        "store: orphaned log belongs to a lost split rather than a snapshot"
                     );
                     continue;
                 }

@@ -1,9 +1,10 @@
-//! The store's part in reads: holding follower reads at the leader, and validating a read against its engine snapshot.
+//! Holds follower reads at the leader, and validates reads against their engine snapshots.
 //!
-//! Async-commit and one-phase transactions choose a commit timestamp above every read that the leader knows of. A follower
-//! therefore sends its read timestamp with its ReadIndex request. The leader holds the request until the driver has raised
-//! `max_ts` and no commit at or below the timestamp is in flight ([`Output::ReadAt`]). Only then does Raft get the request,
-//! so the read index covers those commits.
+//! Async-commit and one-phase transactions choose a commit timestamp above every read that the
+//! leader knows of. A follower therefore sends its read timestamp with its ReadIndex request. The
+//! leader holds the request until the driver has raised `max_ts` and no commit at or below the
+//! timestamp is in flight ([`Output::CheckReadTs`]). Only then does Raft get the request, so the
+//! read index covers those commits.
 
 use std::collections::VecDeque;
 
@@ -20,17 +21,17 @@ use crate::{
     state::{self, PeerState, RegionState},
 };
 
-/// A follower's request for a read index.
+/// A follower's ReadIndex request that waits for its timestamp check.
 #[derive(Debug)]
 struct HeldRead {
     number: u64,
-    /// The tick at which it came.
+    /// The tick at which the request arrived.
     since: u64,
     message: StoreMessage,
     ts: TimeStamp,
 }
 
-/// The ReadIndex requests that the leaders of this store hold.
+/// The follower ReadIndex requests that wait for a timestamp check on this store.
 #[derive(Debug, Default)]
 pub(super) struct FollowerReads {
     held: VecDeque<HeldRead>,
@@ -38,7 +39,8 @@ pub(super) struct FollowerReads {
 }
 
 impl FollowerReads {
-    /// Holds a follower's request to read at `ts`. Returns the message if the peer does not lead.
+    /// Holds a follower's request to read at `ts`. Returns the message unchanged if the local peer
+    /// is not the leader.
     pub(super) fn hold<A>(
         &mut self,
         cx: &Context<A>,
@@ -57,9 +59,9 @@ impl FollowerReads {
         None
     }
 
-    /// Asks the driver about every held request.
+    /// Emits a timestamp check for every held request, and drops expired requests.
     pub(super) fn poll<A>(&mut self, cx: &mut Context<A>) {
-        // The follower gives up after an election timeout.
+        // Drop requests older than an election timeout, because the follower has given up on them.
         let timeout = u64::from(cx.config.core.election_ticks);
         self.held.retain(|held| cx.ticks < held.since + timeout);
         for held in &self.held {
@@ -76,13 +78,16 @@ impl FollowerReads {
     }
 }
 
-/// The region that a read may look at, in a snapshot of the engine that was taken after [`Output::Read`].
+/// Validates a read against an engine snapshot taken after [`Output::Read`], and returns the region
+/// in that snapshot.
 ///
-/// Entries of a later term than the read's must not be shown: their leader may answer reads from what it has applied, which
-/// may be less, as long as nobody has asked it.
+/// The read must not observe entries of a later term than `term`. The leader of that term may not
+/// have applied them yet, and until a follower requests a read index from it, it serves lease reads
+/// from its applied state. A later read could then return older data.
 ///
 /// # Errors
-/// The region has changed, or is gone, or has a later leader. `Err(Err(_))`: the engine failed.
+/// Returns `Err(Ok(_))` with a region error if the region was split, was removed or has applied
+/// entries of a later term. Returns `Err(Err(_))` if the engine fails.
 pub fn check_read(
     snapshot: &dyn EngineSnapshot,
     region_id: RegionId,
@@ -93,16 +98,16 @@ pub fn check_read(
     let is_live =
         |found: &RegionState| found.state == PeerState::Normal || mutant!("read_of_a_tombstone");
     let Some(RegionState { region, .. }) = found.filter(is_live) else {
-        sometimes!("store: a read is refused in the snapshot because the peer is gone");
+        sometimes!("store: read is rejected because its peer was destroyed");
         return Err(Ok(RegionError::RegionNotFound { region: region_id }));
     };
     if region.epoch.version != version && !mutant!("read_without_region_check") {
-        sometimes!("store: a read is refused in the snapshot because of a split");
+        sometimes!("store: read is rejected because its region was split");
         return Err(Ok(RegionError::EpochNotMatch { regions: vec![region] }));
     }
     let applied = state::apply_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
     if applied.is_some_and(|applied| term < applied.term) {
-        sometimes!("store: a read is refused in the snapshot because of a later leader");
+        sometimes!("store: read is rejected because a later term was applied");
         return Err(Ok(RegionError::NotLeader { region: region_id, leader: None }));
     }
     Ok(region)

@@ -1,7 +1,7 @@
 //! Tracks which region owns each key range on this store.
 //!
-//! A range is *owned* by an initialized peer, or *reserved* while it changes hands. A snapshot or an empty region may
-//! only take keys that are neither owned nor reserved by another region.
+//! A range is *owned* by an initialized peer, or *reserved* while its owner changes. A snapshot or
+//! an empty region may only take keys that are neither owned nor reserved by another region.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ impl RegionMap {
         self.owned.insert(region.range.start.clone(), (region.id, region.range.end.clone()));
     }
 
-    /// Releases the range that a region owns, and that of the snapshot that it is installing.
+    /// Releases a region's range, and the range of any snapshot that it is installing.
     pub(crate) fn remove(&mut self, region: &Region) {
         self.installing.remove(&region.id);
         self.disown(region);
@@ -57,13 +57,14 @@ impl RegionMap {
         self.owned.get(key).map(|(id, _)| *id)
     }
 
-    /// The regions that start after `key`, or all regions, in key order and with their start keys.
+    /// Returns the start keys and IDs of the regions that start after `key`, in key order. Returns
+    /// all regions if `key` is `None`.
     pub(crate) fn after(&self, key: Option<&[u8]>) -> impl Iterator<Item = (&Bytes, RegionId)> {
         let bounds = (key.map_or(Unbounded, Excluded), Unbounded);
         self.owned.range::<[u8], _>(bounds).map(|(start, (id, _))| (start, *id))
     }
 
-    /// The regions that own keys in `range`, in descending key order.
+    /// Returns the regions that own keys in `range`, in descending key order.
     pub(crate) fn overlapping(&self, range: &KeyRange) -> impl Iterator<Item = RegionId> {
         let end = if range.end.is_empty() { Unbounded } else { Excluded(&range.end[..]) };
         let candidates =
@@ -71,12 +72,12 @@ impl RegionMap {
         candidates.take_while(|(_, end)| end.is_empty() || range.start < *end).map(|(id, _)| *id)
     }
 
-    /// Whether a region other than `except` owns keys in `range`.
+    /// Returns whether a region other than `except` owns keys in `range`.
     pub(crate) fn overlaps(&self, range: &KeyRange, except: RegionId) -> bool {
         !mutant!("overlap_is_not_checked") && self.overlapping(range).any(|id| id != except)
     }
 
-    /// The ranges that no region owns.
+    /// Returns the ranges that no region owns.
     pub(crate) fn gaps(&self) -> Vec<KeyRange> {
         let mut gaps = Vec::new();
         let mut from = Some(Bytes::new());
@@ -90,7 +91,8 @@ impl RegionMap {
         gaps
     }
 
-    /// Whether a crash could bring back a previous owner of keys in `range`.
+    /// Returns whether `range` overlaps a reservation, in which case a crash could restore a
+    /// previous owner of its keys.
     pub(crate) fn is_reserved(&self, range: &KeyRange) -> bool {
         let destroying = self.destroying.values().flat_map(|(ranges, _)| ranges);
         destroying.chain(&self.unsynced).any(|other| intersects(other, range))
@@ -111,13 +113,13 @@ impl RegionMap {
         let is_incoming = incoming.any(|(other, keys)| *other == id || intersects(keys, range));
         let is_owned = self.overlaps(range, id);
         if is_owned {
-            sometimes!("store: a snapshot is refused because its keys are another region's");
+            sometimes!("store: snapshot is rejected because it overlaps another region");
         }
         let is_reserved = self.is_reserved(range)
             && !mutant!("overlap_is_not_checked")
             && !mutant!("snapshot_before_its_range_is_settled");
         if is_reserved {
-            sometimes!("store: a snapshot is refused because who had its keys may come back");
+            sometimes!("store: snapshot is rejected because its range is still reserved");
         }
         let is_free = !is_incoming && !is_owned && !is_reserved;
         if is_free {
@@ -147,7 +149,7 @@ impl RegionMap {
         self.destroying.insert(id, (ranges, applied));
     }
 
-    /// The last apply state of the region's peer, if that peer is being destroyed.
+    /// Returns the last apply state of the region's peer, if that peer is being destroyed.
     pub(crate) fn destroying(&self, id: RegionId) -> Option<ApplyState> {
         self.destroying.get(&id).map(|(_, applied)| *applied)
     }

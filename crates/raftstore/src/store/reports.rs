@@ -11,18 +11,20 @@ use super::{Context, Output, split_checker::SplitChecker};
 /// The heartbeat schedule of a store.
 #[derive(Debug, Default)]
 pub(super) struct Reporter {
-    /// The regions led here, by their tick within the heartbeat interval. The offsets spread the load.
+    /// The regions led by this store, keyed by their tick offset within the heartbeat interval. The
+    /// offsets spread the load.
     schedule: BTreeSet<(u64, RegionId)>,
 }
 
 impl Reporter {
-    /// The regions led here. A region that has lost the leadership stays until its next heartbeat is due.
+    /// Returns the regions led by this store. A region that has lost the leadership is included
+    /// until its next heartbeat is due.
     pub(super) fn led_regions(&self) -> impl Iterator<Item = RegionId> {
         self.schedule.iter().map(|(_, id)| *id)
     }
 
-    /// Reports a region led here if `force` is set or the leader has not reported in its term. A new leader also gets a
-    /// split check.
+    /// Sends a region heartbeat if `force` is set or the leader has not sent one in its term. Also
+    /// schedules a split check for a new leader.
     pub(super) fn report_progress<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -60,7 +62,7 @@ impl Reporter {
         }
     }
 
-    /// Reports every region led here.
+    /// Sends a heartbeat for every region led by this store.
     pub(super) fn report_all<A>(&mut self, cx: &mut Context<A>, splits: &mut SplitChecker) {
         for region_id in self.led_regions().collect::<Vec<_>>() {
             self.report_progress(cx, splits, region_id, true);

@@ -16,12 +16,13 @@ impl<A> Store<A> {
         let admission = if !store_id.is_none() && store_id != own {
             Err(RegionError::StoreNotMatch { request: store_id, actual: own }.into())
         } else if let Some(leads) = peer.map(|peer| peer.leads()) {
-            // A follower wakes only if it must contact the leader. Otherwise it returns `NotLeader`.
+            // Wake a follower only for reads that it must forward to the leader. It rejects other
+            // requests with `NotLeader` and stays hibernated.
             let wakes = match request.kind {
                 RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. } => true,
                 _ => leads,
             };
-            // Only the leader checks for space. A follower must apply whatever is committed.
+            // Only the leader checks for disk space. A follower must apply all committed entries.
             let admission = if leads && self.disk_room < request.kind.required_space() {
                 Err(RegionError::DiskFull { store: own, region: region_id }.into())
             } else {
@@ -84,12 +85,13 @@ impl<A> Store<A> {
                 self.force_leader(epoch, region)?.map(|()| self.cx.out.push(begun()))
             }
             RequestKind::BeginEmpty { .. } => {
-                Err(peer.invalid("the region is here already").into())
+                Err(peer.invalid("cannot create empty region: it already exists on this store").into())
             }
         })
     }
 
-    /// What has come of a region since `version`: it, and as many of its neighbours to the right as there were splits.
+    /// Returns the regions that a region has split into since epoch version `version`. These are
+    /// the region itself and one right-hand neighbour per split.
     fn regions_since(&self, region_id: RegionId, version: u64) -> Vec<Region> {
         let Some(peer) = self.cx.peers.get(&region_id) else { return Vec::new() };
         let mut regions = vec![Region::clone(&peer.region)];

@@ -1,11 +1,14 @@
 //! Advances resolved timestamps, up to which any replica can serve stale reads.
 //!
-//! The store periodically emits [`Output::Resolve`]. The driver fetches a timestamp and then scans the applied locks, which
-//! show the transactions that may still commit at or below it. The result holds for a region only if this store still leads
-//! it, because a later leader may have acknowledged other locks. So the store asks the other members, in one message per
-//! store, whether they have seen a later term. If a quorum has not, no later leader existed when the timestamp was fetched.
-//! Every commit at or below the timestamp then lies at or before the commit index at the time of the question. This stays
-//! true for any replica that has applied that index.
+//! The store periodically emits [`Output::ScanLocks`]. The driver fetches a timestamp and then
+//! scans the locks, which show the transactions that may still commit at or below it. The result is
+//! valid for a region only if this store still leads it, because a later leader may have
+//! acknowledged other locks.
+//!
+//! The store therefore asks the other members whether they have seen a later term, with one
+//! `CheckLeader` message per store. If a quorum has not, no later leader existed when the timestamp
+//! was fetched. Every commit at or below the timestamp is then at or before the commit index in the
+//! message, so the timestamp is valid on any replica that has applied that index.
 //!
 //! The protocol wakes no peer and reads no clock. Hibernated regions take part less often.
 
@@ -16,31 +19,36 @@ use types::{KeyRange, RegionId, StoreId, TimeStamp};
 use super::{Context, Output, RegionMap};
 use crate::message::{MessageBody, ResolvedRegion};
 
-/// Ticks for which answers are waited for: a store that is away holds nobody up.
+/// The number of ticks to wait for `CheckLeader` responses, so that an unreachable store cannot
+/// block a round.
 const TIMEOUT_TICKS: u64 = 2;
 
-/// Regions that sleep take part in every so many-th round. There may be ten times as many of them as of others.
+/// Hibernated regions take part in only one of this many rounds, because they can outnumber awake
+/// regions tenfold.
 const HIBERNATED_EVERY: u64 = 5;
 
-/// What is known of rounds that are under way, here and elsewhere.
+/// Tracks the `CheckLeader` rounds started by this store and by other stores.
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     rounds: u64,
-    /// What other stores are being asked.
+    /// This store's round in progress.
     asked: Option<Round>,
-    /// What each other store has claimed last.
+    /// The latest `CheckLeader` request from each other store, kept until that store reports the
+    /// result.
     claimed: BTreeMap<StoreId, (TimeStamp, Vec<ResolvedRegion>)>,
 }
 
-/// Regions that are resolved if a quorum of each agrees.
+/// One `CheckLeader` round. A region's resolved timestamp becomes valid if a quorum of its peers
+/// confirms the leader.
 #[derive(Debug)]
 struct Round {
     ts: TimeStamp,
-    /// The tick at which it began.
+    /// The tick at which the round started.
     since: u64,
-    /// Each with the version of its members.
+    /// The proposed resolved timestamps, each with the region's `conf_ver` at the start of the
+    /// round.
     regions: Vec<(ResolvedRegion, u64)>,
-    /// With which regions each store does not agree; `None`: it has not answered.
+    /// The regions that each store did not confirm, or `None` if the store has not responded.
     answers: BTreeMap<StoreId, Option<BTreeSet<RegionId>>>,
 }
 
@@ -52,7 +60,7 @@ impl Round {
 }
 
 impl Resolver {
-    /// A tick: has the owner look when it is time.
+    /// Finishes the current round if it has timed out, and requests a lock scan when one is due.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, leads_any: bool) {
         if let Some(round) = &self.asked
             && round.since + TIMEOUT_TICKS <= cx.ticks
@@ -65,7 +73,8 @@ impl Resolver {
         }
     }
 
-    /// The owner has looked, after the tick `since`: commits are over up to `ts`, but in the regions with keys of `held`.
+    /// Starts a round from the result of a lock scan that was requested at the tick `since`.
+    /// Regions in `locked` propose the timestamp given there, and all others propose `ts`.
     pub(super) fn on_resolve<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -104,7 +113,8 @@ impl Resolver {
         self.conclude_if_answered(cx);
     }
 
-    /// Another store leads these regions, as far as it knows.
+    /// Handles a `CheckLeader` request. Confirms each region whose local peer has not seen a later
+    /// term.
     pub(super) fn on_claims<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -127,7 +137,7 @@ impl Resolver {
         cx.send_to_store(from, MessageBody::Agree { ts, but });
     }
 
-    /// Another store's peers have promised nothing to later leaders, but those of some regions.
+    /// Handles a `CheckLeader` response, which confirms all regions that are not in `except`.
     pub(super) fn on_agreement<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -149,7 +159,7 @@ impl Resolver {
         }
     }
 
-    /// Ends the round that is under way, with the answers that have come.
+    /// Finishes the current round with the responses received so far.
     fn conclude<A>(&mut self, cx: &mut Context<A>) {
         let Some(round) = self.asked.take() else { return };
         let own = cx.config.store_id;
@@ -161,7 +171,8 @@ impl Resolver {
                     let member = peer.find(id).map(|member| member.store_id);
                     member.is_some_and(|store| store == own || round.agrees(store, region_id))
                 };
-                // Who the members were when they were asked.
+                // The quorum is valid only if the membership has not changed since the round
+                // started.
                 peer.region.epoch.conf_ver == conf_ver && peer.node.is_quorum(agrees)
             });
             match peer {
@@ -178,7 +189,8 @@ impl Resolver {
         }
     }
 
-    /// A quorum has agreed to what another store has claimed last, but for some regions.
+    /// Handles the result of another store's round. Records its resolved timestamps for all regions
+    /// that are not in `except`.
     pub(super) fn on_resolved<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -209,7 +221,8 @@ fn take_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {
     }
 }
 
-/// The regions that overlap the `held` ranges, each with the lowest timestamp of those ranges.
+/// Returns the regions that overlap the `locked` ranges, each with the lowest timestamp of those
+/// ranges.
 pub(super) fn held_regions(
     map: &RegionMap,
     held: &[(KeyRange, TimeStamp)],

@@ -17,7 +17,7 @@ use crate::snapshot::Descriptor;
 pub(super) struct SnapshotScheduler {
     /// Regions that wait for a snapshot job.
     queue: VecDeque<RegionId>,
-    /// The number of running jobs.
+    /// The number of running snapshot generation jobs.
     generating: usize,
     /// Snapshots in flight, with their recipients.
     sending: BTreeSet<(RegionId, PeerId)>,
@@ -52,7 +52,7 @@ impl SnapshotScheduler {
         }
     }
 
-    /// Handles the result of a snapshot job. `made` is `None` if the job failed.
+    /// Handles the result of a snapshot job. `generated` is `None` if the job failed.
     pub(super) fn on_generated<A>(
         &mut self,
         cx: &mut Context<A>,

@@ -18,9 +18,9 @@ use crate::{
 pub(super) struct SplitChecker {
     /// Regions that join the queue at the next check interval.
     grown: BTreeSet<RegionId>,
-    /// Regions that wait for a job.
+    /// Regions that are queued for a split check.
     to_check: BTreeSet<RegionId>,
-    /// The number of running jobs.
+    /// The number of running split checks.
     checking: usize,
 }
 
@@ -40,7 +40,7 @@ impl SplitChecker {
         }
     }
 
-    /// Somebody wants a region cut into halves.
+    /// Queues a check that finds the region's middle key, in order to split the region in half.
     pub(super) fn split_half<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         peer.size.wants_half = true;
@@ -65,7 +65,7 @@ impl SplitChecker {
         self.to_check.append(&mut rest);
     }
 
-    /// Somebody has looked at a region.
+    /// Handles the result of a split check, and starts the next queued check.
     pub(super) fn on_split_checked<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -97,7 +97,8 @@ impl SplitChecker {
         if aim == Some(SplitAim::Limits) {
             peer.size.record(&found);
             if !found.split_keys.is_empty() {
-                // It is looked at again until it is cut: the scheduler may have no ids now.
+                // Keep checking the region until it splits, because the scheduler may fail to
+                // allocate IDs this time.
                 self.grown.insert(region_id);
             }
         }
@@ -109,7 +110,7 @@ impl SplitChecker {
     }
 }
 
-/// Whether these keys ascend strictly inside of `range`.
+/// Returns whether `keys` are ascending and strictly inside `range`.
 fn are_inside(range: &KeyRange, keys: &[Bytes]) -> bool {
     let first = [&range.start].into_iter().chain(keys);
     first.zip(keys).all(|(before, key)| before < key && range.contains(key))

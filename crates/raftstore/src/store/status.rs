@@ -6,12 +6,12 @@ use super::Store;
 use crate::{peer::Peer, state::ApplyState};
 
 impl<A> Store<A> {
-    /// The regions of this store, as far as they are initialised, in the order of their ids.
+    /// Returns the regions of all initialized peers, ordered by region ID.
     pub fn regions(&self) -> impl Iterator<Item = &Region> {
         self.in_order().filter(|peer| peer.lifecycle.is_initialized()).map(|peer| &*peer.region)
     }
 
-    /// All peers of this store, those too that know nothing of their region yet, in the order of their regions' ids.
+    /// Returns all peers including uninitialized ones, ordered by region ID.
     pub fn peers(&self) -> impl Iterator<Item = (RegionId, PeerId)> {
         self.in_order().map(|peer| (peer.region_id(), peer.id))
     }
@@ -22,7 +22,7 @@ impl<A> Store<A> {
         peers.into_iter()
     }
 
-    /// A line for each peer, for people.
+    /// Returns a human-readable status line for each peer.
     pub fn statuses(&self) -> impl Iterator<Item = String> {
         self.in_order().map(|peer| {
             let status = peer.node.status();
@@ -52,25 +52,25 @@ impl<A> Store<A> {
         })
     }
 
-    /// The number of hibernated regions.
+    /// Returns the number of hibernated regions.
     pub fn sleeping(&self) -> usize {
         self.hibernator.count()
     }
 
-    /// What the Raft core of a region believes.
+    /// Returns the Raft status of a region's peer.
     pub fn raft_status(&self, region: RegionId) -> Option<raft::Status> {
         self.cx.peers.get(&region).map(|peer| peer.node.status())
     }
 
-    /// How far a region is applied here.
+    /// Returns the apply state of a region's peer.
     pub fn applied(&self, region: RegionId) -> Option<ApplyState> {
         self.cx.peers.get(&region).map(|peer| peer.applied)
     }
 
-    /// The invariant of ranges: what is initialised here never overlaps.
+    /// Checks the invariant that initialized regions on a store never overlap.
     ///
     /// # Errors
-    /// The two that do.
+    /// Returns the first two regions that overlap.
     pub fn check_ranges(&self) -> Result<(), Box<(Region, Region)>> {
         let mut regions: Vec<&Region> = self.regions().collect();
         regions.sort_by(|one, other| one.range.start.cmp(&other.range.start));

@@ -1,9 +1,9 @@
-//! Regions that something is to be done with.
+//! A list of regions that need processing.
 
 use types::RegionId;
 
-/// Regions that are noted as often as somebody finds a reason, and taken once each. Noting costs next to nothing; which ones
-/// there are is found out when they are taken.
+/// A list of region IDs that is cheap to add to. Duplicates are allowed, and are removed when the
+/// list is taken.
 #[derive(Debug, Default)]
 pub(super) struct Worklist(Vec<RegionId>);
 
@@ -12,16 +12,17 @@ impl Worklist {
         self.0.is_empty()
     }
 
-    /// Notes a region, perhaps again.
+    /// Adds a region, which may already be in the list.
     pub(super) fn note(&mut self, region: RegionId) {
         if self.0.last() != Some(&region) {
             self.0.push(region);
         }
     }
 
-    /// Takes all of them, in the order of their ids. Some may be gone from the store by now.
+    /// Takes all regions, sorted by ID and deduplicated. Some of their peers may have been
+    /// destroyed since they were added.
     pub(super) fn take(&mut self) -> Vec<RegionId> {
-        // The next ones are mostly as many.
+        // Preallocate, because the next batch usually has a similar size.
         let room = Vec::with_capacity(self.0.len());
         let mut regions = std::mem::replace(&mut self.0, room);
         regions.sort_unstable();

@@ -1,4 +1,4 @@
-//! The state machine of the stores in a box: changes of pairs, nothing more.
+//! A minimal key/value state machine for tests.
 
 use types::{
     Bytes, Cf, KeyRange, Modify,
@@ -11,7 +11,8 @@ const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_RANGE: u8 = 2;
 
-/// Makes changes; answers what was there before the first one of a single key.
+/// Applies puts, deletes and range deletions. The response is the first previous value found among
+/// the command's single-key writes.
 #[derive(Debug)]
 pub struct KvMachine;
 
@@ -34,7 +35,7 @@ impl Machine for KvMachine {
     }
 }
 
-/// The command that makes `changes`.
+/// Encodes `changes` as a command for [`KvMachine`].
 pub fn command(changes: &[Modify]) -> Bytes {
     let mut writer = Writer::new();
     for change in changes {
@@ -72,7 +73,7 @@ fn decode(command: &Bytes) -> Vec<Modify> {
     changes
 }
 
-/// The change that puts a pair into the default family.
+/// Returns a put for the default column family.
 pub fn put(key: &str, value: &str) -> Modify {
     let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), value.as_bytes());
     Modify::Put { cf: Cf::Default, key, value: Bytes::copy_from_slice(value) }

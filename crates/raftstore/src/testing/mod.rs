@@ -1,8 +1,10 @@
-//! Stores in a box, for scripts: the real store, applier, log and snapshots on simulated disks. No thread and no clock; the
-//! caller decides what happens next, or lets [`Cluster::anything`] draw it. Faults that a seed draws are the simulator's
-//! (docs/RELIABILITY.md).
+//! A deterministic in-process cluster for scripted tests. It runs the real store, applier, Raft log
+//! and snapshot code on simulated disks, without threads or a clock.
+//!
+//! The test chooses each step, or calls [`Cluster::random_step`]. Randomized fault injection
+//! belongs to the simulator (docs/RELIABILITY.md).
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 mod machine;
 mod network;
@@ -37,41 +39,42 @@ use network::{Filter, UnderWay};
 
 type Answer = Option<Bytes>;
 
-/// One store and what is under way there.
+/// A running store and its pending background work.
 #[derive(Debug)]
 pub struct Node {
     fs: SimFs,
-    /// The engine.
+    /// The store's storage engine.
     pub engine: Arc<MemoryEngine>,
-    /// Its Raft log.
+    /// The store's Raft log.
     pub log: RaftLog,
     log_writer: RaftLogWriter,
     snapshots: Snapshots,
-    /// The store.
+    /// The store's state machine.
     pub store: Store<Answer>,
     applier: Applier<KvMachine>,
     tasks: VecDeque<Task>,
     syncs_log: bool,
     syncs_engine: bool,
     makes: VecDeque<RegionId>,
-    /// How many snapshots were to be made at once.
+    /// The peak number of concurrent snapshot generation jobs.
     pub most_makes: usize,
     checks: VecDeque<SplitJob>,
-    /// What was said of its peers last.
+    /// The last published view of each peer.
     pub views: BTreeMap<RegionId, PeerView>,
-    /// When it was asked last up to where commits are over.
+    /// The tick of the store's pending lock scan request, if any.
     pub asks_since: Option<u64>,
-    /// Up to where its regions are resolved.
+    /// The last published resolved timestamp of each region.
     pub resolved: BTreeMap<RegionId, TimeStamp>,
 }
 
 impl Node {
-    /// Syncs the Raft log. The store does not hear of it.
+    /// Fsyncs the Raft log without notifying the store.
     pub fn sync_log(&mut self) -> raft_log::Result<raft_log::Ticket> {
         self.log_writer.sync()
     }
 
-    /// The Raft log fails, with a write of some region that is not there.
+    /// Puts the Raft log into a failed state, by failing the fsync of a write to a nonexistent
+    /// region.
     pub fn break_log(&mut self) {
         let mut batch = LogBatch::new();
         batch.put_state(u64::MAX, Bytes::new());
@@ -81,78 +84,79 @@ impl Node {
     }
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// A write was carried out; what was there before.
+    /// The write was applied. Holds the key's previous value.
     Written(Answer),
-    /// A region was changed.
+    /// The admin command was applied and resulted in these regions.
     Changed(Vec<Region>),
-    /// Something was begun.
+    /// The operation has started and completes asynchronously.
     Begun,
-    /// A read has seen this.
+    /// The point read returned this value.
     Read(Option<Bytes>),
-    /// A scan has seen these pairs, as many as are in the region.
+    /// The scan returned these pairs, limited to the region's range.
     Scanned(Vec<(Bytes, Bytes)>),
-    /// It was refused, or nobody knows.
+    /// The request was rejected, or its result is undetermined.
     Error(RegionError),
 }
 
-/// What a read wants to see, of the default family.
+/// The key or range that a read accesses in the default column family.
 #[derive(Clone, Debug)]
 enum Wanted {
     Key(Bytes),
     Range(KeyRange),
 }
 
-/// Stores and the network between them.
+/// A set of stores connected by a simulated network.
 #[derive(Debug)]
 pub struct Cluster {
     config: StoreConfig,
     rng: Rng,
-    /// The stores that run.
+    /// The running stores.
     pub nodes: BTreeMap<StoreId, Node>,
-    /// The disks of those that do not.
+    /// The disks and engines of the stopped stores.
     off: BTreeMap<StoreId, (SimFs, Arc<MemoryEngine>)>,
     network: Vec<UnderWay>,
     filters: Vec<Filter>,
     now: u64,
-    /// How many milliseconds a message takes, when time passes.
+    /// The range of message delays in milliseconds, used when the test advances virtual time.
     pub delays: RangeInclusive<u64>,
-    /// Stores that hear and say nothing.
+    /// Stores that can neither send nor receive messages.
     pub cut: BTreeSet<StoreId>,
-    /// Stores whose engines are not synced for now.
+    /// Stores whose engine fsyncs are paused.
     pub held: BTreeSet<StoreId>,
-    /// Stores whose appliers do nothing.
+    /// Stores whose appliers are paused.
     pub stalled: BTreeSet<StoreId>,
-    /// Regions whose snapshots arrive with [`Cluster::end_slow_snapshots`].
+    /// Regions whose snapshots are delayed until [`Cluster::end_slow_snapshots`].
     pub slow_snapshots: BTreeSet<RegionId>,
-    /// Those of them that are on their way.
+    /// The snapshot messages that are currently delayed.
     pub late_snapshots: Vec<StoreMessage>,
-    /// What the scheduler was told last of each region.
+    /// The last heartbeat that each region sent to the scheduler.
     pub reports: BTreeMap<RegionId, RegionReport>,
-    /// How many reports there were.
+    /// The total number of region heartbeats.
     pub reported: u64,
-    /// Whether the scheduler gives ids to those who want to split a region.
+    /// Whether the mock scheduler allocates IDs for split requests.
     pub splits: bool,
-    /// What the scheduler was asked to have split and was not.
+    /// The split requests that the mock scheduler ignored because `splits` was false.
     pub asked: Vec<(Region, Vec<Bytes>)>,
-    /// Peers about whose regions the scheduler was asked.
+    /// The regions that each store has tried to fetch from the scheduler.
     pub looked_up: BTreeSet<(StoreId, RegionId)>,
-    /// Snapshots can't be made, as if there were no room for their files.
+    /// Whether snapshot generation fails, as if the disk were full.
     pub makes_fail: bool,
-    /// What the scheduler was told to be split.
+    /// The splits reported to the scheduler.
     pub was_split: Vec<Vec<Region>>,
-    /// How many regions went and how many stayed when stores were told to hand over what they lead.
+    /// The result of each store's leader drain, as the numbers of transferred and remaining
+    /// leaders.
     pub handed_over: BTreeMap<StoreId, (usize, usize)>,
-    /// The timestamps at which followers read, as their leaders heard of them.
+    /// The follower read timestamps that leaders have cleared, each with the leader's store.
     pub read_at: Vec<(StoreId, TimeStamp)>,
-    /// Somebody has begun to commit at or below every timestamp.
+    /// Whether to simulate an in-flight commit that blocks all follower reads with a timestamp.
     pub commits: bool,
-    /// What became of requests.
+    /// The outcomes of completed requests.
     pub fates: BTreeMap<Token, Fate>,
     reads: BTreeMap<Token, Wanted>,
-    /// How many messages were sent.
+    /// The total number of messages sent.
     pub sent: u64,
     last_token: u64,
     next_id: u64,
@@ -163,7 +167,8 @@ fn dir() -> PathBuf {
 }
 
 impl Cluster {
-    /// Stores 1 to `stores`, of which the first `replicas` have one region with everything.
+    /// Creates a cluster with the store IDs 1 to `stores`. One region covers all keys, with a peer
+    /// on each of the first `replicas` stores.
     pub fn new(seed: u64, stores: u64, replicas: u64, config: StoreConfig) -> Cluster {
         let mut cluster = Cluster {
             config,
@@ -217,13 +222,13 @@ impl Cluster {
         cluster
     }
 
-    /// An id that was never used.
+    /// Allocates an unused ID.
     pub fn new_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// Starts a store from its disk.
+    /// Starts a stopped store from its disk.
     pub fn start(&mut self, id: StoreId) {
         let Some((fs, engine)) = self.off.remove(&id) else { return };
         let shared: Arc<dyn Fs> = Arc::new(fs.clone());
@@ -264,7 +269,7 @@ impl Cluster {
         self.turn(id);
     }
 
-    /// The power of a store goes.
+    /// Simulates a power loss on a store. Writes that were not fsynced may be lost.
     pub fn crash(&mut self, id: StoreId) {
         let Some(node) = self.nodes.remove(&id) else { return };
         let fs = node.fs.crash(&mut self.rng);
@@ -272,7 +277,8 @@ impl Cluster {
         self.off.insert(id, (fs, engine));
     }
 
-    /// The engine of a store that is off has lost everything but its first state, which must not happen.
+    /// Resets a stopped store's engine to its bootstrap state, to simulate the loss of durable
+    /// data.
     pub fn lose_engine(&mut self, id: StoreId, first: &Region) {
         let engine = MemoryEngine::with_journal();
         store::bootstrap(&engine, std::slice::from_ref(first)).unwrap();
@@ -281,12 +287,12 @@ impl Cluster {
         }
     }
 
-    /// Stores that do not run.
+    /// Returns the IDs of the stopped stores.
     pub fn off(&self) -> Vec<StoreId> {
         self.off.keys().copied().collect()
     }
 
-    /// Sends a request to a store; its fate is noted under the token.
+    /// Sends a request to a store. Returns the token under which the outcome will be recorded.
     pub fn request(&mut self, to: StoreId, region: &Region, kind: RequestKind) -> Token {
         self.last_token += 1;
         let token = Token(self.last_token);
@@ -303,13 +309,13 @@ impl Cluster {
         token
     }
 
-    /// Asks a store to make a change of one key.
+    /// Sends a single-key write to a store.
     ///
     /// # Panics
-    /// If it is one of a range.
+    /// Panics if `change` is a range deletion.
     pub fn write(&mut self, to: StoreId, region: &Region, change: &Modify) -> Token {
         let (Modify::Put { key, .. } | Modify::Delete { key, .. }) = change else {
-            panic!("{change:?} is not of one key");
+            panic!("expected a single-key write, got {change:?}");
         };
         let (first, last) = (key.clone(), key.clone());
         let command = command(std::slice::from_ref(change));
@@ -320,18 +326,19 @@ impl Cluster {
         )
     }
 
-    /// Asks a store to put a pair.
+    /// Sends a put to a store.
     pub fn put(&mut self, to: StoreId, region: &Region, key: &str, value: &str) -> Token {
         self.write(to, region, &put(key, value))
     }
 
-    /// Asks a store for a value.
+    /// Sends a point read to a store.
     pub fn get(&mut self, to: StoreId, region: &Region, key: &str, replica_read: bool) -> Token {
         let key = Bytes::copy_from_slice(key.as_bytes());
         self.read(to, region, Wanted::Key(key), replica_read)
     }
 
-    /// Asks the leader for the pairs of `range` that are in the region.
+    /// Sends a scan to a store, which must be the leader. The scan covers the part of `range` that
+    /// is in the region.
     pub fn scan(&mut self, to: StoreId, region: &Region, range: KeyRange) -> Token {
         self.read(to, region, Wanted::Range(range), false)
     }
@@ -341,14 +348,15 @@ impl Cluster {
         self.request(to, region, RequestKind::Read { replica_read })
     }
 
-    /// Asks a store for a value, for a transaction that reads at `ts`.
+    /// Sends a point read to a store, for a transaction that reads at `ts`.
     pub fn get_at(&mut self, to: StoreId, region: &Region, key: &str, ts: TimeStamp) -> Token {
         let key = Bytes::copy_from_slice(key.as_bytes());
         self.reads.insert(Token(self.last_token + 1), Wanted::Key(key));
         self.request(to, region, RequestKind::ReadAt { ts })
     }
 
-    /// Commits are over up to `ts` in all regions that a store leads, but in `held`: says so if it has asked.
+    /// Completes a store's pending lock scan with the timestamp `ts` and the `locked` ranges.
+    /// Returns false if no scan is pending.
     pub fn resolve(&mut self, id: StoreId, ts: u64, held: &[(KeyRange, TimeStamp)]) -> bool {
         let asked = self.nodes.get_mut(&id).and_then(|node| node.asks_since.take());
         if let Some(since) = asked {
@@ -357,8 +365,8 @@ impl Cluster {
         asked.is_some()
     }
 
-    /// The region with `key` as the store that leads it knows it. If several believe to lead it, the one that knows the
-    /// newer range, or the later term.
+    /// Returns the leader's store and region for `key`. If several peers claim to lead, picks the
+    /// one with the highest epoch version and then the highest term.
     pub fn leader_of(&self, key: &[u8]) -> Option<(StoreId, Region)> {
         let mut best: Option<((u64, u64), StoreId, &Region)> = None;
         for (id, node) in &self.nodes {
@@ -374,12 +382,12 @@ impl Cluster {
         best.map(|(_, id, region)| (id, region.clone()))
     }
 
-    /// Lets the store do what its inputs have brought about.
+    /// Collects and performs a store's outputs, and checks that its regions do not overlap.
     fn turn(&mut self, id: StoreId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let outputs = node.store.turn().unwrap_or_else(|error| panic!("store {id}: {error}"));
         if let Err(both) = node.store.check_ranges() {
-            panic!("store {id}: {both:?} overlap");
+            panic!("store {id} has overlapping regions: {both:?}");
         }
         let (mut letters, mut asked, mut noted) = (Vec::new(), Vec::new(), Vec::new());
         for output in outputs {
@@ -412,7 +420,7 @@ impl Cluster {
                     };
                     assert!(
                         self.fates.insert(token, fate).is_none(),
-                        "{token:?} is answered twice"
+                        "{token:?} received two responses"
                     );
                 }
                 Output::Read { token, region_id, version, term } => {
@@ -423,7 +431,7 @@ impl Cluster {
                     };
                     assert!(
                         self.fates.insert(token, fate).is_none(),
-                        "{token:?} is answered twice"
+                        "{token:?} received two responses"
                     );
                 }
                 Output::View(view) => drop(node.views.insert(view.region.id, *view)),
@@ -444,7 +452,7 @@ impl Cluster {
                 Output::AskSplit { region, keys } => asked.push((region, keys)),
                 Output::WasSplit { regions } => self.was_split.push(regions),
                 Output::HandedOver { gone, stayed } => {
-                    assert!(self.handed_over.insert(id, (gone, stayed)).is_none(), "said once");
+                    assert!(self.handed_over.insert(id, (gone, stayed)).is_none(), "a drain should be reported only once");
                 }
             }
         }
@@ -471,22 +479,23 @@ impl Cluster {
         self.turn(id);
     }
 
-    /// A store is told something.
+    /// Delivers an input to a store.
     pub fn input(&mut self, id: StoreId, input: Input<Option<Bytes>>) {
         self.step(id, input);
     }
 
-    /// The scheduler tells a store what it knows of a region.
+    /// Delivers the scheduler's state of a region to a store.
     pub fn region_known(&mut self, id: StoreId, region: Region) {
         self.step(id, Input::RegionKnown(region));
     }
 
-    /// A tick passes at a store.
+    /// Delivers one tick to a store.
     pub fn tick(&mut self, id: StoreId) {
         self.step(id, Input::Tick);
     }
 
-    /// The disk and the applier of a store do one thing. Returns whether there was one.
+    /// Runs one randomly chosen background job of a store, such as an fsync or an apply batch.
+    /// Returns false if none is ready.
     pub fn work(&mut self, id: StoreId) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         let mut things: Vec<u64> = Vec::new();
@@ -541,7 +550,7 @@ impl Cluster {
         true
     }
 
-    /// Something happens: a tick, a message, work of a disk.
+    /// Performs one random step: a tick, a message delivery or a background job.
     pub fn anything(&mut self) {
         let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
         if ids.is_empty() {
@@ -559,10 +568,11 @@ impl Cluster {
         }
     }
 
-    /// Everything happens until `done`: `most` rounds of a tick at most.
+    /// Runs the cluster until `done` returns true. Each round ticks every store, and then delivers
+    /// all messages and runs all background jobs.
     ///
     /// # Panics
-    /// If it is never done.
+    /// Panics if `done` is still false after `max_ticks` rounds.
     pub fn until(&mut self, most: u32, what: &str, mut done: impl FnMut(&mut Cluster) -> bool) {
         for _ in 0..most {
             let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
@@ -582,10 +592,10 @@ impl Cluster {
                 return;
             }
         }
-        panic!("never: {what}\n{}", self.describe());
+        panic!("timed out waiting until {what}\n{}", self.describe());
     }
 
-    /// What each store believes, a line for each peer.
+    /// Returns a status line for each peer on each running store.
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for (id, node) in &self.nodes {
@@ -596,7 +606,7 @@ impl Cluster {
         text
     }
 
-    /// The files of snapshots, and where they lie.
+    /// Returns the snapshot files on all running stores.
     pub fn snapshot_files(&self) -> Vec<(StoreId, PathBuf)> {
         let files = |(id, node): (&StoreId, &Node)| {
             let files = node.fs.list(&dir().join("snapshots")).unwrap();
@@ -605,17 +615,17 @@ impl Cluster {
         self.nodes.iter().flat_map(files).collect()
     }
 
-    /// The pairs of a region on a store.
+    /// Returns a region's key/value pairs on a store.
     pub fn pairs(&self, id: StoreId, region: &Region) -> Vec<(Bytes, Bytes)> {
         pairs(&*self.nodes[&id].engine.snapshot().unwrap(), &region.range)
     }
 
-    /// What the engine of a store has under a key.
+    /// Returns the value of a key in a store's engine.
     pub fn value(&self, id: StoreId, cf: Cf, key: &str) -> Option<Bytes> {
         self.nodes[&id].engine.snapshot().unwrap().get(Family::from(cf), key.as_bytes()).unwrap()
     }
 
-    /// Ids for a split of `region` at `key`.
+    /// Allocates the IDs for a split of `region` at `key`.
     pub fn split_child(&mut self, region: &Region, key: &str) -> SplitChild {
         self.child_at(region, Bytes::copy_from_slice(key.as_bytes()))
     }
@@ -628,7 +638,7 @@ impl Cluster {
         }
     }
 
-    /// The generator of the run.
+    /// Returns the cluster's seeded random number generator.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.rng
     }

@@ -1,7 +1,8 @@
-//! What lies between the stores: messages under way, what gets lost, and time as far as there is any.
+//! The test cluster's simulated network and virtual time.
 //!
-//! There are two ways to let a cluster go on. [`Cluster::anything`] and [`Cluster::until`] know no time: what is under
-//! way arrives in any order. [`Cluster::millisecond`] lets messages and disks take as long as the seed says.
+//! A test can advance the cluster in two ways. [`Cluster::random_step`] and [`Cluster::until`]
+//! ignore time and deliver messages in random order. [`Cluster::advance_millisecond`] uses virtual
+//! time, with message and disk delays derived from the seed.
 
 use std::{
     fmt,
@@ -19,12 +20,12 @@ use crate::{
     store::Input,
 };
 
-/// Milliseconds of a tick when time passes.
+/// The tick interval in milliseconds of virtual time.
 pub const TICK: u64 = 50;
 
 type Drops = dyn FnMut(&StoreMessage, &mut Rng) -> bool;
 
-/// Says which messages get lost.
+/// A predicate that selects the messages to drop.
 pub(super) struct Filter(Box<Drops>);
 
 impl fmt::Debug for Filter {
@@ -33,38 +34,39 @@ impl fmt::Debug for Filter {
     }
 }
 
-/// A message under way.
+/// A message in flight.
 #[derive(Debug)]
 pub(super) struct UnderWay {
-    /// When it arrives, if time passes.
+    /// The arrival time in milliseconds. It is ignored unless the test uses virtual time.
     due: u64,
     message: StoreMessage,
 }
 
 impl Cluster {
-    /// From now on messages get lost for which `drops` says so, at the moment at which they would have arrived.
+    /// Adds a filter that drops each message for which `drops` returns true. Filters run at
+    /// delivery time.
     pub fn add_filter(&mut self, drops: impl FnMut(&StoreMessage, &mut Rng) -> bool + 'static) {
         self.filters.push(Filter(Box::new(drops)));
     }
 
-    /// Nothing gets lost any more because of filters.
+    /// Removes all message filters.
     pub fn clear_filters(&mut self) {
         self.filters.clear();
     }
 
-    /// Milliseconds that have passed.
+    /// Returns the virtual time in milliseconds.
     pub fn now(&self) -> u64 {
         self.now
     }
 
-    /// Puts a message on its way.
+    /// Queues a message for delivery.
     pub(super) fn post(&mut self, message: StoreMessage) {
         let due = self.now + if self.now == 0 { 0 } else { self.rng.range(self.delays.clone()) };
         self.network.push(UnderWay { due, message });
     }
 
-    /// A millisecond passes: what is due arrives, disks and appliers do some of their work, and stores tick, each at
-    /// its own moment of [`TICK`].
+    /// Advances virtual time by one millisecond. Delivers the messages that are due and runs some
+    /// background jobs. Each store ticks at its own offset within the [`TICK`] interval.
     pub fn millisecond(&mut self) {
         self.now += 1;
         let now = self.now;
@@ -81,7 +83,7 @@ impl Cluster {
         }
     }
 
-    /// A message arrives, perhaps not the first. Returns whether there was one.
+    /// Delivers a randomly chosen in-flight message. Returns false if there is none.
     pub fn deliver(&mut self) -> bool {
         if self.network.is_empty() {
             return false;
@@ -118,13 +120,14 @@ impl Cluster {
         }
     }
 
-    /// No snapshot is slow any more. Those on their way arrive before any store does something about one of them.
+    /// Stops delaying snapshots. All delayed snapshots are delivered before any store handles its
+    /// Readies.
     pub fn end_slow_snapshots(&mut self) {
         self.slow_snapshots.clear();
         let late = std::mem::take(&mut self.late_snapshots);
         for message in &late {
-            let node = self.nodes.get_mut(&message.to.store_id).expect("the receiver runs");
-            node.store.step(Input::Message(Box::new(message.clone()))).expect("the store goes on");
+            let node = self.nodes.get_mut(&message.to.store_id).expect("the receiving store should be running");
+            node.store.step(Input::Message(Box::new(message.clone()))).expect("the store should handle the snapshot message");
         }
         for StoreMessage { region_id, from, to, .. } in late {
             self.turn(to.store_id);

@@ -1,4 +1,4 @@
-//! Regions that have lost their majority for good, and go on with what one store has of them.
+//! Tests for unsafe recovery of regions that have permanently lost their quorum.
 
 use raftstore::{
     store::RequestKind,
@@ -10,7 +10,8 @@ use crate::common::{config, converge, member, must, must_get, must_put, ticks};
 
 const HEIR: StoreId = StoreId(1);
 
-/// The region as it is to be when its peer on `store` goes on alone.
+/// Returns the target region for a force leader request, with the peer on `store` as its only
+/// voter.
 fn alone(region: &Region, store: StoreId) -> Region {
     let RegionEpoch { conf_ver, version } = region.epoch;
     let own = Peer { role: PeerRole::Voter, ..*region.peer_on(store).unwrap() };
@@ -18,9 +19,10 @@ fn alone(region: &Region, store: StoreId) -> Region {
     Region { epoch, peers: vec![own], ..region.clone() }
 }
 
-/// Asks the heir to go on alone with every region that it has, as long as one has other members.
+/// Sends force leader requests to the surviving store until it is the leader and only member of all
+/// its regions.
 fn revive(cluster: &mut Cluster) {
-    cluster.until(400, "all regions go on", |cluster| {
+    cluster.until(400, "all regions are recovered", |cluster| {
         let regions: Vec<Region> = cluster.nodes[&HEIR].store.regions().cloned().collect();
         for region in regions.iter().filter(|region| region.peers.len() > 1) {
             let wanted = alone(region, HEIR);
@@ -41,8 +43,9 @@ fn keys() -> Vec<String> {
     (0..40).map(|number| format!("k{number:02}")).collect()
 }
 
-/// Three stores. Everything is in the log of the heir, and little of it is applied there: not even that the region was cut,
-/// and that a member is about to come. Then the other two are lost.
+/// Builds a cluster whose three-replica region has lost two replicas. The survivor has all entries
+/// in its log, but has not applied most of them. The unapplied entries include a split and a conf
+/// change.
 fn lost_majority(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(seed, 4, 3, config());
     let keys = keys();
@@ -50,7 +53,7 @@ fn lost_majority(seed: u64) -> Cluster {
         must_put(&mut cluster, key, "v");
     }
     converge(&mut cluster);
-    cluster.until(400, "another store leads", |cluster| {
+    cluster.until(400, "the leader is on another store", |cluster| {
         let Some((leader, region)) = cluster.leader_of(b"k") else { return false };
         if leader != HEIR {
             return true;
@@ -66,7 +69,8 @@ fn lost_majority(seed: u64) -> Cluster {
     must(&mut cluster, "k00", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "k20")],
     });
-    // The part that keeps the id goes on in the same log, under another version.
+    // The parent keeps its ID and its log, so these writes follow the split in the same log with a
+    // new epoch version.
     for key in &keys[..20] {
         must_put(&mut cluster, key, "w");
     }
@@ -95,7 +99,7 @@ fn all_that_the_last_replica_has_in_its_log_lives_on_and_is_replicated_again() {
     let mut cluster = lost_majority(1);
     revive(&mut cluster);
     assert_nothing_is_lost(&mut cluster, "");
-    assert_eq!(cluster.nodes[&HEIR].store.regions().count(), 2, "it was cut");
+    assert_eq!(cluster.nodes[&HEIR].store.regions().count(), 2, "the unapplied split should take effect");
     must_put(&mut cluster, "k30", "new");
 
     cluster.start(StoreId(4));
@@ -117,7 +121,7 @@ fn all_that_the_last_replica_has_in_its_log_lives_on_and_is_replicated_again() {
 fn a_crash_at_any_step_loses_nothing() {
     for steps in 0..24 {
         let mut cluster = lost_majority(100 + steps);
-        // The peer has to miss its leader first.
+        // Wait for the peer to notice that its leader is lost.
         ticks(&mut cluster, 60);
         let regions: Vec<Region> = cluster.nodes[&HEIR].store.regions().cloned().collect();
         for region in &regions {
@@ -143,10 +147,11 @@ fn who_comes_back_from_the_dead_is_told_that_it_is_gone() {
     let mut cluster = lost_majority(3);
     revive(&mut cluster);
     must_put(&mut cluster, "k05", "new");
-    // They are a majority of what the region was, and lead it once more before they hear of it.
+    // The two old peers form a quorum of the old configuration, and can elect a leader before they
+    // learn of the recovery.
     cluster.start(StoreId(2));
     cluster.start(StoreId(3));
-    cluster.until(600, "the old peers are gone", |cluster| {
+    cluster.until(600, "the old peers are destroyed", |cluster| {
         [2, 3].iter().all(|id| cluster.nodes[&StoreId(*id)].store.regions().count() == 0)
     });
     assert_eq!(must_get(&mut cluster, "k05").as_deref(), Some("new"));

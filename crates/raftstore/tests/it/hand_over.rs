@@ -1,4 +1,4 @@
-//! A store that is about to stop has others lead what it leads.
+//! Tests for draining the leaders of a store before it shuts down.
 
 use crate::common::{config, must, must_put, ticks};
 use raftstore::{
@@ -7,7 +7,8 @@ use raftstore::{
 };
 use types::StoreId;
 
-/// Three stores with four regions, all led by one of them; which.
+/// Builds a cluster with three stores and four regions, and moves all leaders to one store. Returns
+/// the cluster and that store.
 fn led_by_one(seed: u64) -> (Cluster, StoreId) {
     let mut cluster = Cluster::new(seed, 3, 3, config());
     must_put(&mut cluster, "a", "1");
@@ -17,7 +18,7 @@ fn led_by_one(seed: u64) -> (Cluster, StoreId) {
         });
     }
     let one = StoreId(1);
-    cluster.until(200, "one store leads everything", |cluster| {
+    cluster.until(200, "all leaders are on one store", |cluster| {
         let mut is_done = true;
         for key in KEYS {
             let Some((leader, region)) = cluster.leader_of(key.as_bytes()) else { return false };
@@ -38,7 +39,7 @@ fn hand_over(cluster: &mut Cluster, id: StoreId, stopping: &[StoreId]) {
     cluster.input(id, Input::HandOver { stopping: stopping.to_vec() });
 }
 
-/// Who leads each region, as the store itself believes it.
+/// Returns the store of each region's leader.
 fn leaders(cluster: &Cluster) -> Vec<StoreId> {
     KEYS.iter().map(|key| cluster.leader_of(key.as_bytes()).unwrap().0).collect()
 }
@@ -49,8 +50,8 @@ fn everything_goes_at_once_and_whoever_has_written_is_answered() {
     let (_, region) = cluster.leader_of(b"a").unwrap();
     let token = cluster.put(one, &region, "b", "2");
     hand_over(&mut cluster, one, &[]);
-    // An election would take at least eight ticks.
-    cluster.until(4, "it is over", |cluster| cluster.handed_over.contains_key(&one));
+    // The limit of four ticks rules out an election timeout, which takes at least eight.
+    cluster.until(4, "the drain finishes", |cluster| cluster.handed_over.contains_key(&one));
     assert_eq!(cluster.handed_over[&one], (4, 0));
     assert!(matches!(cluster.fates[&token], Fate::Written(_)), "{:?}", cluster.fates[&token]);
     assert!(!leaders(&cluster).contains(&one));
@@ -59,9 +60,9 @@ fn everything_goes_at_once_and_whoever_has_written_is_answered() {
 #[test]
 fn regions_that_sleep_go_as_well() {
     let (mut cluster, one) = led_by_one(2);
-    cluster.until(100, "all sleep", |cluster| cluster.nodes[&one].store.sleeping() == 4);
+    cluster.until(100, "all regions hibernate", |cluster| cluster.nodes[&one].store.sleeping() == 4);
     hand_over(&mut cluster, one, &[]);
-    cluster.until(4, "it is over", |cluster| cluster.handed_over.contains_key(&one));
+    cluster.until(4, "the drain finishes", |cluster| cluster.handed_over.contains_key(&one));
     assert_eq!(cluster.handed_over[&one], (4, 0));
 }
 
@@ -71,7 +72,7 @@ fn a_dead_member_is_no_successor() {
         let (mut cluster, one) = led_by_one(3);
         cluster.crash(StoreId(dead));
         hand_over(&mut cluster, one, &[]);
-        cluster.until(10, "it is over", |cluster| cluster.handed_over.contains_key(&one));
+        cluster.until(10, "the drain finishes", |cluster| cluster.handed_over.contains_key(&one));
         assert_eq!(cluster.handed_over[&one], (4, 0));
         assert_eq!(leaders(&cluster), [StoreId(5 - dead); 4]);
     }
@@ -83,18 +84,19 @@ fn two_stores_that_stop_hand_over_to_the_third() {
     for id in [1, 2] {
         hand_over(&mut cluster, StoreId(id), &[]);
     }
-    cluster.until(20, "the third leads", |cluster| {
+    cluster.until(20, "store 3 leads all regions", |cluster| {
         KEYS.iter().all(|key| {
             cluster.leader_of(key.as_bytes()).is_some_and(|(leader, _)| leader == StoreId(3))
         })
     });
-    cluster.until(20, "it is over", |cluster| cluster.handed_over.len() == 2);
+    cluster.until(20, "both drains finish", |cluster| cluster.handed_over.len() == 2);
     assert_eq!(cluster.handed_over[&one], (4, 0));
 }
 
 #[test]
 fn with_nobody_to_lead_it_is_over_at_once_or_soon() {
-    // Alone, and with everybody who stops as well.
+    // The drain finishes immediately if there is no other store, or if all other stores are
+    // stopping too.
     let mut alone = Cluster::new(5, 1, 1, config());
     must_put(&mut alone, "a", "1");
     hand_over(&mut alone, StoreId(1), &[]);
@@ -104,14 +106,15 @@ fn with_nobody_to_lead_it_is_over_at_once_or_soon() {
     assert_eq!(together.handed_over[&one], (0, 0));
     assert_eq!(leaders(&together), [one; 4]);
 
-    // All others are dead: that is found out within an election timeout, and writes go on until then.
+    // If all other stores are unreachable, the drain gives up after an election timeout. The leader
+    // accepts writes until then.
     let (mut cluster, one) = led_by_one(7);
     cluster.cut.extend([2, 3].map(StoreId));
     hand_over(&mut cluster, one, &[]);
     let (_, region) = cluster.leader_of(b"a").unwrap();
     let token = cluster.put(one, &region, "b", "2");
     ticks(&mut cluster, 2);
-    assert_eq!(cluster.fates.get(&token), None, "it was taken");
-    cluster.until(40, "it is over", |cluster| cluster.handed_over.contains_key(&one));
+    assert_eq!(cluster.fates.get(&token), None, "the write should be accepted and pending");
+    cluster.until(40, "the drain finishes", |cluster| cluster.handed_over.contains_key(&one));
     assert_eq!(cluster.handed_over[&one], (0, 4));
 }

@@ -1,4 +1,5 @@
-//! Regions that sleep: they cost nothing, wake when they have to, and nobody reads what is old.
+//! Hibernation tests. Hibernated regions must send no Raft messages, wake when needed, and never
+//! serve stale reads.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -12,7 +13,7 @@ use raftstore::{
 };
 use types::{Bytes, PeerRole, Region, RegionError, RegionId, StoreId};
 
-/// A cluster whose one region sleeps everywhere.
+/// Builds a cluster with one region, and waits until all of its peers hibernate.
 fn asleep(seed: u64, config: StoreConfig) -> (Cluster, StoreId, Region) {
     let mut cluster = Cluster::new(seed, 3, 3, config);
     must_put(&mut cluster, "a", "1");
@@ -22,7 +23,7 @@ fn asleep(seed: u64, config: StoreConfig) -> (Cluster, StoreId, Region) {
 }
 
 fn all_sleep(cluster: &mut Cluster) {
-    cluster.until(80, "all sleep", |cluster| {
+    cluster.until(80, "all regions hibernate", |cluster| {
         let sleeps =
             |node: &raftstore::testing::Node| node.store.sleeping() == node.store.regions().count();
         cluster.nodes.values().all(sleeps)
@@ -35,7 +36,7 @@ fn an_idle_region_sleeps_and_wakes_when_something_is_wanted() {
     let term = cluster.nodes[&leader].store.raft_status(region.id).unwrap().term;
     let before = cluster.sent;
     ticks(&mut cluster, 100);
-    // Six pings in two ticks, and nothing else.
+    // The only traffic is pings: six every two ticks among three stores.
     assert_eq!(cluster.sent - before, 300);
     must_put(&mut cluster, "b", "2");
     assert_eq!(must_get(&mut cluster, "a").as_deref(), Some("1"));
@@ -43,15 +44,15 @@ fn an_idle_region_sleeps_and_wakes_when_something_is_wanted() {
     all_sleep(&mut cluster);
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let token = cluster.get(follower, &region, "b", true);
-    cluster.until(20, "a follower reads", |cluster| cluster.fates.contains_key(&token));
+    cluster.until(20, "the follower read completes", |cluster| cluster.fates.contains_key(&token));
     assert_eq!(cluster.fates[&token], Fate::Read(Some(Bytes::from_static(b"2"))));
-    // Who asks the wrong store wakes nobody.
+    // A write sent to a follower is rejected without waking any peer.
     all_sleep(&mut cluster);
     let token = cluster.put(follower, &region, "c", "3");
     assert!(matches!(cluster.fates[&token], Fate::Error(_)));
     assert!(cluster.nodes.values().all(|node| node.store.sleeping() == 1));
     let status = cluster.nodes[&leader].store.raft_status(region.id).unwrap();
-    assert_eq!(status.term, term, "nobody had to be elected");
+    assert_eq!(status.term, term, "hibernation should not cause an election");
 }
 
 #[test]
@@ -74,8 +75,9 @@ fn the_regions_of_a_store_that_is_silent_wake_and_elect() {
     for seed in 0..10 {
         let (mut cluster, leader, region) = asleep(seed, config());
         cluster.crash(leader);
-        // 8 ticks of silence are an election timeout; the next 8 tell who is first, mostly.
-        cluster.until(60, "another one leads", |cluster| {
+        // The followers wake after the store timeout of 8 ticks. The election usually finishes
+        // within 8 more.
+        cluster.until(60, "a new leader is elected", |cluster| {
             cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
         });
         must_put(&mut cluster, "b", "2");
@@ -95,7 +97,7 @@ fn who_was_away_while_all_slept_catches_up() {
     must_put(&mut cluster, "b", "2");
     converge(&mut cluster);
     all_sleep(&mut cluster);
-    // Nor does a region sleep that has a member that does not answer.
+    // A region with an unresponsive member does not hibernate.
     cluster.cut.insert(away);
     must_put(&mut cluster, "c", "3");
     ticks(&mut cluster, 100);
@@ -104,20 +106,22 @@ fn who_was_away_while_all_slept_catches_up() {
     converge(&mut cluster);
 }
 
-/// Where very many regions are awake, no leader is awake for long enough to send a heartbeat.
+/// On a store with many awake regions, a leader hibernates again before it sends a heartbeat. A
+/// restarted follower must still find that leader.
 #[test]
 fn a_store_that_starts_again_finds_leaders_that_sleep_at_once() {
     let (mut cluster, leader, _) = asleep(5, StoreConfig { sleep_ticks: 1, ..config() });
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     cluster.crash(follower);
     cluster.start(follower);
-    // Longer than an election timeout: it has asked for votes, which wakes the leader.
+    // Wait longer than an election timeout. The follower's vote request wakes the leader.
     ticks(&mut cluster, 50);
     all_sleep(&mut cluster);
     converge(&mut cluster);
 }
 
-/// No tick tells the leader of a sleeping region that a store is gone: its learner was heard of before all slept.
+/// A hibernated leader receives no ticks, so its Raft progress still shows the learner as
+/// responsive. The leader must use store liveness to reject the promotion.
 #[test]
 fn a_learner_that_is_gone_since_all_slept_gets_no_vote() {
     let mut cluster = Cluster::new(11, 4, 3, config());
@@ -126,7 +130,7 @@ fn a_learner_that_is_gone_since_all_slept_gets_no_vote() {
         |role| RequestKind::ChangeMembers { changes: vec![(Some(role), member(44, 4, role))] };
     must(&mut cluster, "a", |_, _| change(PeerRole::Learner));
     converge(&mut cluster);
-    // Nobody sleeps before the snapshot for the learner is thrown away.
+    // The region cannot hibernate until the snapshot cached for the learner expires.
     ticks(&mut cluster, 80);
     all_sleep(&mut cluster);
     cluster.cut.insert(StoreId(4));
@@ -140,7 +144,8 @@ fn a_learner_that_is_gone_since_all_slept_gets_no_vote() {
     must(&mut cluster, "a", |_, _| change(PeerRole::Voter));
 }
 
-/// A leader that sleeps has no lease when it wakes, though it has counted no tick: another one may lead.
+/// A hibernated leader counts no ticks, but another leader may be elected in the meantime. It must
+/// therefore have no lease when it wakes.
 #[test]
 fn a_leader_that_wakes_asks_before_it_reads() {
     for seed in 0..10 {
@@ -157,12 +162,12 @@ fn a_leader_that_wakes_asks_before_it_reads() {
             };
             cluster.nodes.iter().find(|(id, node)| **id != leader && leads(node)).map(|(id, _)| *id)
         };
-        cluster.until(40, "another one leads", |cluster| others(cluster).is_some());
+        cluster.until(40, "a new leader is elected", |cluster| others(cluster).is_some());
         let other = others(&cluster).unwrap();
         let token = cluster.put(other, &region, "a", "2");
-        cluster.until(20, "it is written", |cluster| cluster.fates.contains_key(&token));
+        cluster.until(20, "the write completes", |cluster| cluster.fates.contains_key(&token));
         assert!(matches!(cluster.fates[&token], Fate::Written(_)));
-        assert_eq!(term(&cluster), old, "it has heard nothing");
+        assert_eq!(term(&cluster), old, "the isolated leader should still be in its old term");
         assert_eq!(cluster.nodes[&leader].store.sleeping(), 1);
         let token = cluster.get(leader, &region, "a", false);
         assert!(!matches!(cluster.fates.get(&token), Some(Fate::Read(_))), "seed {seed}");
@@ -173,7 +178,7 @@ fn a_leader_that_wakes_asks_before_it_reads() {
     }
 }
 
-/// A follower that sleeps under a leader that is none any more finds out.
+/// A hibernated follower wakes periodically to check that its leader still exists.
 #[test]
 fn who_sleeps_looks_now_and_then() {
     let (mut cluster, leader, region) = asleep(4, StoreConfig { doze_ticks: 200, ..config() });
@@ -181,10 +186,11 @@ fn who_sleeps_looks_now_and_then() {
     ticks(&mut cluster, 400);
     all_sleep(&mut cluster);
     assert_eq!(cluster.nodes[&leader].store.raft_status(region.id).unwrap().term, term);
-    assert!(1200 + 20 < cluster.sent, "{} messages: nobody woke", cluster.sent);
+    assert!(1200 + 20 < cluster.sent, "expected traffic besides pings, got {} messages", cluster.sent);
 }
 
-/// With very many regions awake, each sleeps as soon as it can: then a write costs what replicates it, and no heartbeat.
+/// On a store with many awake regions, each region hibernates as soon as it can. A write then costs
+/// only its replication messages and no heartbeats.
 #[test]
 fn a_write_to_a_region_that_sleeps_costs_four_messages() {
     let mut cluster = Cluster::new(5, 3, 3, StoreConfig { sleep_ticks: 1, ..config() });
@@ -205,7 +211,7 @@ fn a_write_to_a_region_that_sleeps_costs_four_messages() {
     let writes = 10;
     for _ in 0..writes {
         let token = cluster.put(leader, &region, "a", "2");
-        // It is under way for more than a tick.
+        // Keep the write in flight across a tick.
         cluster.tick(leader);
         while cluster.deliver() || (1..=3).any(|id| cluster.work(StoreId(id))) {}
         assert!(matches!(cluster.fates[&token], Fate::Written(_)));

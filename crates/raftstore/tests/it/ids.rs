@@ -1,4 +1,4 @@
-//! Ids that are handed out twice, as a scheduler does that has forgotten them.
+//! Tests for duplicate IDs, which a scheduler can allocate after losing its state.
 
 use crate::common::{config, converge, member, must, must_get, must_put, ticks};
 use raftstore::{
@@ -8,7 +8,7 @@ use raftstore::{
 };
 use types::{Bytes, PeerRole, Region, RegionError, StoreId};
 
-/// A cluster of two regions, the second one from `m` on; returns that.
+/// Splits the cluster's region at `m` and returns the right-hand region.
 fn two_regions(cluster: &mut Cluster) -> Region {
     for key in ["a", "g", "m", "z"] {
         must_put(cluster, key, "1");
@@ -19,7 +19,7 @@ fn two_regions(cluster: &mut Cluster) -> Region {
     regions[1].clone()
 }
 
-/// A region that begins at `start` and has every id of `region`.
+/// Returns a split child that starts at `start` and reuses the region ID and peer IDs of `region`.
 fn namesake(region: &Region, start: &str) -> SplitChild {
     SplitChild {
         start: Bytes::copy_from_slice(start.as_bytes()),
@@ -38,8 +38,8 @@ fn a_leader_splits_off_no_region_whose_id_its_store_knows() {
     let Fate::Error(RegionError::Invalid { reason, .. }) = &cluster.fates[&token] else {
         panic!("{:?}", cluster.fates[&token]);
     };
-    assert!(reason.contains("was handed out before"), "{reason}");
-    // Nothing else is stopped by it.
+    assert!(reason.contains("is already in use"), "{reason}");
+    // The rejection does not block later splits or writes.
     must(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "g")],
     });
@@ -51,7 +51,7 @@ fn a_leader_splits_off_no_region_whose_id_its_store_knows() {
 fn a_region_outlives_a_split_that_gives_its_id_to_another_one() {
     let mut cluster = Cluster::new(32, 4, 3, config());
     let second = two_regions(&mut cluster);
-    // Store 4 gets to lead the first region, and has never heard of the second one.
+    // Move the first region's leader to store 4, which does not know the second region's ID.
     let fourth = StoreId(4);
     for _ in 0..2 {
         must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
@@ -59,7 +59,7 @@ fn a_region_outlives_a_split_that_gives_its_id_to_another_one() {
         });
         converge(&mut cluster);
     }
-    cluster.until(300, "store 4 leads", |cluster| {
+    cluster.until(300, "store 4 is the leader", |cluster| {
         let Some((leader, region)) = cluster.leader_of(b"a") else { return false };
         let to = region.peer_on(fourth).unwrap().id;
         if leader != fourth {
@@ -80,7 +80,7 @@ fn a_region_outlives_a_split_that_gives_its_id_to_another_one() {
             let mut regions = cluster.nodes[&StoreId(id)].store.regions();
             regions.any(|region| region.id == second.id && region.range == second.range)
         };
-        assert!((1..=3).all(holds), "each store keeps the region that it had");
+        assert!((1..=3).all(holds), "each store should keep the original region");
     };
     keeps(&mut cluster);
     for id in 1..=4 {

@@ -1,5 +1,6 @@
-//! Stores in a box, stores with their threads, and the course's projects 2B, 2C and 3B, one program.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Raftstore integration tests. They cover the deterministic test cluster, stores with real
+//! threads, and projects 2B, 2C and 3B of the TinyKV course.
+#![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
 mod alone;
 mod common;

@@ -1,8 +1,8 @@
-//! The course's project 2B on our stores, test by test: names, inputs and expected values are the course's.
+//! The tests of TinyKV course project 2B, with the original names, inputs and expected values.
 //!
-//! The course starts stores with threads and waits. Here a seed decides everything in virtual time, of which a tick is
-//! 50 ms as in the course; `COURSE_FROM` and `COURSE_SEEDS` say which seeds. The module `course` says where our
-//! stores differ.
+//! The original tests use threads and real time. These tests are deterministic and run in virtual
+//! time, with the same 50 ms tick. Set `COURSE_FROM` and `COURSE_SEEDS` to choose the first seed
+//! and the number of seeds. The `course` module lists the other differences.
 
 use crate::course::{Course, Settings, generic::GenericTest};
 use types::StoreId;
@@ -29,7 +29,7 @@ fn test_one_partition_2b() {
     let mut others: Vec<u64> = (1..=5).filter(|store| *store != leader).collect();
     let minority = others.split_off(2);
     let majority = [leader, others[0], others[1]];
-    // The leader is with the majority: nothing changes for clients.
+    // With the leader in the majority partition, clients are unaffected.
     course.partition(&majority, &minority);
     course.must_put("k1", "v1");
     course.must_get("k1", "v1");
@@ -37,7 +37,8 @@ fn test_one_partition_2b() {
         course.must_have_none(*store, "k1");
     }
     course.heal();
-    // It is with the minority: another one is elected, and the old one learns nothing.
+    // With the leader in the minority partition, the majority elects a new leader. The old leader
+    // misses the new write.
     let (minority, majority) = ([leader, others[0]], [others[1], minority[0], minority[1]]);
     course.partition(&minority, &majority);
     course.must_get("k1", "v1");
@@ -49,7 +50,7 @@ fn test_one_partition_2b() {
         );
     }
     course.heal();
-    // When the network is whole again, the old leader gets it all.
+    // After the partition heals, the old leader catches up.
     course.must_put("k2", "v2");
     course.must_get("k2", "v2");
     course.must_have(leader, "k2", "v2");

@@ -1,8 +1,8 @@
-//! The course's project 2C on our stores, test by test, as `project2b.rs`.
+//! The tests of TinyKV course project 2C, ported in the same way as `project2b.rs`.
 //!
-//! The course reads the length of a log from the engine, here it is the Raft log's. A compaction that a power cut takes
-//! is made again with the next one, so a follower may be over the bound for a while; the bound is the course's, twice
-//! the limit on every store at once.
+//! The original tests read the log length from the engine, and these read it from the Raft log. A
+//! power loss can undo a log compaction until the next one, so a follower may temporarily exceed
+//! the limit. The tests use the course's bound, which is twice the limit on every store.
 
 use crate::course::{Course, Settings, generic::GenericTest, log_bases};
 use types::{Cf, StoreId};
@@ -29,7 +29,7 @@ fn test_one_snapshot_2c() {
     course.must_have_cf(1, cf, "k100", None);
     let bases = log_bases(&course, 1);
     let last = course.cluster.nodes[&StoreId(1)].log.bounds(1).unwrap().last_index;
-    assert!(last < bases[&StoreId(2)].0.min(bases[&StoreId(3)].0), "only a snapshot can help");
+    assert!(last < bases[&StoreId(2)].0.min(bases[&StoreId(3)].0), "store 1 should need a snapshot to catch up");
     course.heal();
 
     course.must_have_cf(1, cf, "k1", Some("v1"));

@@ -1,7 +1,8 @@
-//! The course's project 3B on our stores, test by test, as `project2b.rs`.
+//! The tests of TinyKV course project 3B, ported in the same way as `project2b.rs`.
 //!
-//! The course uses the ids of removed peers again. Here an id is never used again, so that an old message never reaches
-//! a new peer: where the course adds peer 2 to store 2 again, the tests take an id that was never used.
+//! The original tests reuse the IDs of removed peers. This implementation never reuses a peer ID,
+//! so that a stale message cannot reach a new peer. These tests therefore use a fresh ID when they
+//! add a peer back to a store.
 
 use crate::course::{Course, SECOND, Settings, bytes, generic::GenericTest};
 use raftstore::testing::Fate;
@@ -26,7 +27,7 @@ fn test_basic_conf_change_3b() {
     for store in 2..=5 {
         course.must_remove_peer(1, store, store);
     }
-    // Peer 1 is alone.
+    // Peer 1 is now the only member.
     course.must_put("k1", "v1");
     course.must_get("k1", "v1");
     course.must_have_none(2, "k1");
@@ -46,7 +47,7 @@ fn test_basic_conf_change_3b() {
     for (key, value) in [("k1", "v1"), ("k2", "v2"), ("k3", "v3")] {
         course.must_have(3, key, value);
     }
-    // What was removed takes its data with it.
+    // Removing a peer deletes its data.
     course.must_have_none(2, "k1");
     course.must_have_none(2, "k2");
 
@@ -75,7 +76,7 @@ fn test_conf_change_remove_leader_3b() {
     course.must_add_peer(1, 1, 11);
     course.must_have(1, "k0", "v0");
 
-    // The leader of a group of two is removed.
+    // Remove the leader of a two-peer group.
     course.must_transfer_leader(1, 2);
     for store in 3..=5 {
         course.must_remove_peer(1, store, store);
@@ -88,7 +89,7 @@ fn test_conf_change_remove_leader_3b() {
     course.must_have(2, "k1", "v1");
 }
 
-/// Members come and go.
+/// The base settings for tests with random conf changes.
 const CONF_CHANGE: GenericTest = GenericTest { confchange: true, ..GenericTest::NONE };
 
 #[test]
@@ -152,7 +153,7 @@ fn test_one_split_3b() {
     course.must_have(5, "k100", "v100");
 }
 
-/// Regions are split.
+/// The base settings for tests with region splits.
 const SPLIT: GenericTest = GenericTest { split: true, ..GenericTest::NONE };
 
 #[test]

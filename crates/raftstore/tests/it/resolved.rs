@@ -1,4 +1,5 @@
-//! Resolved timestamps: replicas learn up to where they have everything, nobody is told what is not so, and nobody wakes.
+//! Resolved timestamp tests. The timestamp must reach every replica, never advance unsafely, and
+//! not wake hibernated regions.
 
 use crate::common::{config, converge, must, must_put, ticks};
 use raftstore::{
@@ -7,15 +8,16 @@ use raftstore::{
 };
 use types::{Bytes, KeyRange, RegionId, StoreId, TimeStamp};
 
-/// Up to where each store has everything of a region.
+/// Returns a region's resolved timestamp on each store.
 fn resolved(cluster: &Cluster, region: RegionId) -> Vec<u64> {
     let of = |node: &raftstore::testing::Node| node.resolved.get(&region).map_or(0, |ts| ts.0);
     cluster.nodes.values().map(of).collect()
 }
 
-/// A store says that commits are over up to `ts`, as soon as it asks.
+/// Waits for the leader's next lock scan, completes it with `ts` and `locked`, and lets the round
+/// finish.
 fn resolve(cluster: &mut Cluster, leader: StoreId, ts: u64, held: &[(KeyRange, TimeStamp)]) {
-    cluster.until(30, "the store asks", |cluster| cluster.resolve(leader, ts, held));
+    cluster.until(30, "the store requests a lock scan", |cluster| cluster.resolve(leader, ts, held));
     ticks(cluster, 3);
 }
 
@@ -26,7 +28,7 @@ fn every_replica_learns_up_to_where_it_has_everything() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     resolve(&mut cluster, leader, 100, &[]);
     assert_eq!(resolved(&cluster, region.id), [100; 3]);
-    // Whoever is told late tells others: a view has it too.
+    // Every replica has published a view with no snapshot installation in progress.
     assert!(cluster.nodes.values().all(|node| node.views[&region.id].installs == Some(0)));
 }
 
@@ -48,7 +50,7 @@ fn a_lock_holds_its_own_region_back_and_no_other() {
         }
         must_put(&mut cluster, key, "1");
     }
-    // A key of the region in the middle, and the range of all of it.
+    // Lock one key of the middle region at timestamp 50, and its whole range at timestamp 70.
     let held =
         [(KeyRange::new("n", "n\0"), TimeStamp(50)), (KeyRange::new("m", "t"), TimeStamp(70))];
     ticks(&mut cluster, 12);
@@ -72,19 +74,20 @@ fn what_was_true_of_a_region_is_true_of_its_parts() {
     }
 }
 
-/// It may be deposed, and does not know it: others may commit anything.
+/// An isolated leader may have been deposed without knowing it, and a new leader could commit at
+/// any timestamp.
 #[test]
 fn who_hears_of_no_quorum_resolves_nothing() {
     let mut cluster = Cluster::new(4, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    cluster.until(30, "the store asks", |cluster| cluster.nodes[&leader].asks_since.is_some());
+    cluster.until(30, "the store requests a lock scan", |cluster| cluster.nodes[&leader].asks_since.is_some());
     cluster.cut.insert(leader);
     assert!(cluster.resolve(leader, 100, &[]));
     ticks(&mut cluster, 5);
     assert_eq!(resolved(&cluster, region.id), [0; 3]);
-    // Nor when it is heard again, and others have gone on.
-    cluster.until(60, "another one leads", |cluster| {
+    // The timestamp also does not advance after the deposed leader reconnects.
+    cluster.until(60, "a new leader is elected", |cluster| {
         cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
     });
     cluster.cut.clear();
@@ -92,7 +95,7 @@ fn who_hears_of_no_quorum_resolves_nothing() {
     assert_eq!(resolved(&cluster, region.id), [0; 3]);
 }
 
-/// Who was elected after the look had begun may not have had everything when it was made.
+/// A lock scan that started before the peer became leader may have missed locks from earlier terms.
 #[test]
 fn a_look_that_began_before_its_leader_did_says_nothing() {
     let mut cluster = Cluster::new(5, 3, 3, config());
@@ -133,15 +136,15 @@ fn who_sleeps_is_resolved_and_does_not_wake() {
         children: keys.iter().map(|key| cluster.split_child(region, key)).collect(),
     });
     converge(&mut cluster);
-    cluster.until(80, "all sleep", |cluster| {
+    cluster.until(80, "all regions hibernate", |cluster| {
         let sleeps =
             |node: &raftstore::testing::Node| node.store.sleeping() == node.store.regions().count();
         cluster.nodes.values().all(sleeps)
     });
     let (before, stores) = (cluster.sent, cluster.nodes.keys().copied().collect::<Vec<_>>());
     let mut ts = 0;
-    // Ten rounds of each store, of which two are for those who sleep.
-    cluster.until(100, "ticks", |cluster| {
+    // Run ten rounds on each store. Two of them include hibernated regions.
+    cluster.until(100, "100 ticks have passed", |cluster| {
         ts += 1;
         for store in &stores {
             cluster.resolve(*store, ts, &[]);
@@ -151,7 +154,8 @@ fn who_sleeps_is_resolved_and_does_not_wake() {
     assert!(cluster.nodes.values().all(|node| node.store.sleeping() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.len() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| 45 < ts.0)));
-    // Pings, and three messages for each pair of stores and round at most, however many regions there are.
+    // Besides pings, each round costs at most three messages per pair of stores, regardless of the
+    // number of regions.
     let rounds = 2 * 3 * 2 * 3;
     assert!(cluster.sent - before <= 300 + rounds, "{} messages", cluster.sent - before);
 }
@@ -165,14 +169,15 @@ fn a_leader_hears_at_which_timestamp_a_follower_reads_before_it_answers() {
     cluster.commits = true;
     let token = cluster.get_at(follower, &region, "a", TimeStamp(7));
     ticks(&mut cluster, 3);
-    assert_eq!(cluster.fates.get(&token), None, "somebody has begun to commit at or below it");
+    assert_eq!(cluster.fates.get(&token), None, "the read should wait for the in-flight commit");
     cluster.commits = false;
-    cluster.until(20, "the read is answered", |cluster| cluster.fates.contains_key(&token));
+    cluster.until(20, "the read completes", |cluster| cluster.fates.contains_key(&token));
     assert_eq!(cluster.fates[&token], Fate::Read(Some(Bytes::from_static(b"1"))));
     assert_eq!(cluster.read_at, [(leader, TimeStamp(7))]);
 }
 
-/// Who reads meanwhile would see a part of the data.
+/// The view must show that a snapshot is being installed, because a read during the installation
+/// would see partial data.
 #[test]
 fn a_view_says_when_a_snapshot_replaces_the_data() {
     let mut cluster = Cluster::new(9, 3, 3, config());
@@ -189,9 +194,9 @@ fn a_view_says_when_a_snapshot_replaces_the_data() {
     cluster.cut.clear();
     cluster.stalled.insert(away);
     let installs = |cluster: &Cluster| cluster.nodes[&away].views[&region.id].installs;
-    cluster.until(200, "a snapshot has come", |cluster| installs(cluster).is_none());
+    cluster.until(200, "the snapshot installation starts", |cluster| installs(cluster).is_none());
     ticks(&mut cluster, 5);
-    assert_eq!(installs(&cluster), None, "it is not applied yet");
+    assert_eq!(installs(&cluster), None, "the installation should still be in progress");
     cluster.stalled.clear();
     converge(&mut cluster);
     assert_eq!(installs(&cluster), Some(1));

@@ -1,4 +1,5 @@
-//! Stores with their real threads, clocks and files, and a network of function calls.
+//! Tests that run stores with real threads and clocks, on a simulated file system and an in-process
+//! network.
 
 use std::{
     collections::BTreeMap,
@@ -30,14 +31,14 @@ use types::{
 type Answer = Option<Bytes>;
 type Handle = StoreHandle<Answer, Wait>;
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Debug)]
 enum Fate {
     Answered(Result<(), RegionError>),
     MayRead,
 }
 
-/// A waiter that says it to a channel.
+/// A waiter that sends the outcome to a channel.
 struct Wait(Sender<Fate>);
 
 impl Waiter<Answer> for Wait {
@@ -52,7 +53,7 @@ impl Waiter<Answer> for Wait {
     }
 }
 
-/// The network: function calls.
+/// An in-process network that delivers messages by calling the receiver's handle.
 #[derive(Debug, Default)]
 struct Network {
     stores: Mutex<BTreeMap<StoreId, (Weak<Handle>, SimFs)>>,
@@ -66,7 +67,7 @@ impl Network {
     }
 }
 
-/// A store's end of it.
+/// One store's transport on the in-process network.
 #[derive(Debug)]
 struct Link {
     network: Arc<Network>,
@@ -113,7 +114,7 @@ impl Events for Silent {
     fn stopped(&self, _: &raftstore::Error) {}
 }
 
-/// There are no transactions.
+/// These tests run no transactions, so every read timestamp check passes.
 impl Commits for Silent {
     fn are_over(&self, _: &KeyRange, _: TimeStamp) -> bool {
         true
@@ -124,7 +125,7 @@ fn dir(name: &str) -> PathBuf {
     Path::new("/store").join(name)
 }
 
-/// A store that runs, and what it leaves when it does not.
+/// A running store with its handle and engine.
 struct Node {
     shell: StoreShell<Answer, Wait>,
     handle: Arc<Handle>,
@@ -205,7 +206,8 @@ impl Cluster {
         shell.stop();
     }
 
-    /// The store that leads the region of a key, and its view, as soon as there is one.
+    /// Waits until the region containing `key` has a leader, and returns the leader's store and
+    /// view.
     fn leader(&self, key: &[u8]) -> (StoreId, PeerView) {
         let leads = |(id, node): (&StoreId, &Node)| {
             let mut views = node.handle.views().all().into_iter();
@@ -220,7 +222,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a request until somebody has carried it out.
+    /// Sends a request to the leader, and retries until it succeeds.
     fn ask(&self, key: &[u8], kind: impl Fn(&Region) -> RequestKind) -> (StoreId, Fate) {
         loop {
             let (store, view) = self.leader(key);
@@ -250,7 +252,7 @@ impl Cluster {
         self.value(&*self.nodes[&store].engine.snapshot().unwrap(), key)
     }
 
-    /// Reads by a lease, as soon as somebody has one.
+    /// Waits until a store holds a valid lease for `key`, and reads the key locally on that store.
     fn get_by_lease(&self, key: &str) -> Option<Bytes> {
         loop {
             for node in self.nodes.values() {
@@ -300,7 +302,7 @@ fn a_store_alone_reads_by_its_lease_at_once_and_remembers() {
     cluster.put("a", "1");
     assert_eq!(cluster.get_by_lease("a"), Some(Bytes::from_static(b"1")));
     cluster.stop(StoreId(1));
-    // What was applied and not synced is applied again from the log.
+    // Crash the engine. Applied writes that were not fsynced must be replayed from the Raft log.
     let (fs, engine) = cluster.disks[&StoreId(1)].clone();
     let engine = Arc::new(engine.crash(&mut Rng::new(1)));
     cluster.disks.insert(StoreId(1), (fs, engine));
@@ -331,7 +333,7 @@ fn a_split_region_is_found_on_both_sides() {
     let snapshot = node.engine.snapshot().unwrap();
     assert!(
         check_read(&*snapshot, RegionId(2), 1, u64::MAX).is_err(),
-        "an older version is refused"
+        "a read with a stale epoch version should be rejected"
     );
 }
 

@@ -1,10 +1,11 @@
-//! The files of snapshots: how many at a time, and when they go.
+//! Tests for snapshot concurrency limits, file cleanup, and races with splits and conf changes.
 
 use crate::common::{config, converge, must, must_put};
 use raftstore::{StoreConfig, store::RequestKind, testing::Cluster};
 use types::{Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
-/// A cluster of five regions on two stores; a follower lacks entries of all of them that are compacted.
+/// Builds a cluster with five regions on three stores, where one store needs a snapshot of every
+/// region. Returns the cluster and that store.
 fn far_behind(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
     let mut cluster = Cluster::new(seed, 3, 3, config);
     for (from, at) in [("a", "c"), ("c", "e"), ("e", "g"), ("g", "i")] {
@@ -22,7 +23,7 @@ fn far_behind(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
             must_put(&mut cluster, &format!("{prefix}{number}"), "v");
         }
     }
-    cluster.until(100, "logs are compacted", |cluster| {
+    cluster.until(100, "the logs are compacted", |cluster| {
         let bounds = |node: &raftstore::testing::Node| {
             let regions = node.store.regions().map(|region| region.id.0).collect::<Vec<_>>();
             regions.iter().all(|region| 20 < node.log.bounds(*region).unwrap().base_index)
@@ -45,16 +46,17 @@ fn few_snapshots_are_made_sent_and_taken_at_once_and_all_files_go() {
     let (mut cluster, _) = far_behind(1, config);
     converge(&mut cluster);
     for node in cluster.nodes.values() {
-        assert!(node.most_makes <= 1, "{} at once", node.most_makes);
+        assert!(node.most_makes <= 1, "{} snapshots were generated concurrently", node.most_makes);
     }
-    cluster.until(100, "nobody needs the files", |cluster| cluster.snapshot_files().is_empty());
+    cluster.until(100, "all snapshot files are deleted", |cluster| cluster.snapshot_files().is_empty());
 }
 
-/// What a store remembers of snapshots it has in memory: after a crash nobody knows of the files.
+/// A store tracks its snapshots only in memory, so it must delete the untracked files after a
+/// crash.
 #[test]
 fn a_start_removes_what_is_left() {
     let (mut cluster, away) = far_behind(2, config());
-    cluster.until(100, "a snapshot was made", |cluster| !cluster.snapshot_files().is_empty());
+    cluster.until(100, "a snapshot is generated", |cluster| !cluster.snapshot_files().is_empty());
     converge(&mut cluster);
     for id in 1..=3 {
         cluster.crash(StoreId(id));
@@ -72,7 +74,7 @@ fn one_that_could_not_be_made_is_tried_again_later() {
     let (mut cluster, away) = far_behind(3, StoreConfig { snapshot_ticks: 20, ..config() });
     cluster.makes_fail = true;
     let mut ticks = 0;
-    cluster.until(200, "it has caught up", |cluster| {
+    cluster.until(200, "the follower catches up", |cluster| {
         ticks += 1;
         cluster.makes_fail = ticks < 10;
         let applied = |id: StoreId| cluster.nodes[&id].store.applied(RegionId(1));
@@ -86,8 +88,9 @@ fn one_that_could_not_be_made_is_tried_again_later() {
 const FIRST: StoreId = StoreId(1);
 const SECOND: StoreId = StoreId(2);
 
-/// A region on one store that got a learner on a second one, and was split before its snapshot arrived there; the second
-/// part, whose snapshot is as slow if `both` are.
+/// Adds a learner on the second store, and splits the region while the learner's snapshot is
+/// delayed. If `both` is set, the child's snapshot is delayed too. Returns the cluster and the
+/// child region.
 fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
     let mut cluster = Cluster::new(seed, 2, 1, config());
     must_put(&mut cluster, "a", "1");
@@ -98,7 +101,7 @@ fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
             Peer { id: PeerId(cluster.new_id()), store_id: SECOND, role: PeerRole::Learner };
         RequestKind::ChangeMembers { changes: vec![(Some(PeerRole::Learner), learner)] }
     });
-    cluster.until(100, "its snapshot is on its way", |cluster| cluster.late_snapshots.len() == 1);
+    cluster.until(100, "the parent's snapshot is in flight", |cluster| cluster.late_snapshots.len() == 1);
     let regions = must(&mut cluster, "a", |cluster, region| {
         let child = cluster.split_child(region, "m");
         if both {
@@ -112,7 +115,7 @@ fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
 #[test]
 fn of_two_with_the_same_keys_that_arrive_at_once_one_is_taken() {
     let (mut cluster, _) = split_before_the_snapshot(4, true);
-    cluster.until(100, "both are on their way", |cluster| cluster.late_snapshots.len() == 2);
+    cluster.until(100, "both snapshots are in flight", |cluster| cluster.late_snapshots.len() == 2);
     cluster.end_slow_snapshots();
     converge(&mut cluster);
     assert_eq!(cluster.nodes[&SECOND].store.regions().count(), 2);
@@ -122,14 +125,15 @@ fn of_two_with_the_same_keys_that_arrive_at_once_one_is_taken() {
 fn a_split_does_not_bring_back_who_is_gone() {
     let (mut cluster, child) = split_before_the_snapshot(5, false);
     let lives = |cluster: &Cluster| cluster.nodes[&SECOND].store.raft_status(child.id).is_some();
-    cluster.until(200, "the new region has come", |cluster| {
+    cluster.until(200, "the child exists on the second store", |cluster| {
         cluster.nodes[&SECOND].store.regions().any(|region| region.id == child.id)
     });
     let own = *child.peer_on(SECOND).unwrap();
     must(&mut cluster, "n", |_, _| RequestKind::ChangeMembers { changes: vec![(None, own)] });
-    cluster.until(200, "the new region is gone", |cluster| !lives(cluster));
-    // What is left of it goes with the next sync, and no snapshot is taken for its keys before that.
-    cluster.until(200, "its log is gone", |cluster| {
+    cluster.until(200, "the child's peer is destroyed", |cluster| !lives(cluster));
+    // The peer's log is removed after the next engine fsync. Until then, the store rejects
+    // snapshots for its range.
+    cluster.until(200, "the child's log is removed", |cluster| {
         cluster.nodes[&SECOND].log.bounds(child.id.0).is_none()
     });
     cluster.end_slow_snapshots();
@@ -137,8 +141,8 @@ fn a_split_does_not_bring_back_who_is_gone() {
         let leaders = cluster.nodes[&FIRST].store.applied(RegionId(1));
         cluster.nodes[&SECOND].store.applied(RegionId(1)) == leaders
     });
-    assert!(!lives(&cluster), "it has forgotten what it has acknowledged");
-    cluster.until(100, "its keys are gone", |cluster| cluster.pairs(SECOND, &child).is_empty());
+    assert!(!lives(&cluster), "the split should not recreate the removed peer");
+    cluster.until(100, "the child's data is deleted", |cluster| cluster.pairs(SECOND, &child).is_empty());
     converge(&mut cluster);
 }
 
@@ -159,7 +163,8 @@ fn a_change_of_the_members_from_before_a_snapshot_comes_too_late() {
         region.peers.iter().filter(|peer| ![leader, StoreId(4)].contains(&peer.store_id));
     let (late, demoted) = (others.next().unwrap().store_id, *others.next().unwrap());
 
-    // The change begins a joint state. One store has it to apply when it hears nothing more, not even that the state ends.
+    // Enter a joint configuration. Isolate one store after it commits the change but before it
+    // applies it, so that it misses the exit from the joint configuration.
     cluster.stalled.insert(late);
     let changes = vec![(Some(PeerRole::Voter), added), (Some(PeerRole::Learner), demoted)];
     cluster.request(leader, &region, RequestKind::ChangeMembers { changes });
@@ -174,7 +179,7 @@ fn a_change_of_the_members_from_before_a_snapshot_comes_too_late() {
     cluster
         .until(100, "the log is compacted", |cluster| change < status(cluster, leader).first_index);
     cluster.cut.clear();
-    cluster.until(100, "a snapshot has come", |cluster| change < status(cluster, late).first_index);
+    cluster.until(100, "the follower receives a snapshot", |cluster| change < status(cluster, late).first_index);
     cluster.stalled.clear();
     converge(&mut cluster);
     assert_eq!(status(&cluster, late).conf, status(&cluster, leader).conf);

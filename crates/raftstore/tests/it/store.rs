@@ -1,4 +1,5 @@
-//! Stores in a box: what a cluster has to be able to do.
+//! Tests for replication, reads, splits, conf changes and crash recovery on the deterministic test
+//! cluster.
 
 use crate::common::{config, converge, member, must, must_get, must_put, ticks};
 use raftstore::{
@@ -29,7 +30,7 @@ fn a_store_whose_log_has_failed_says_so_though_entries_wait_for_it() {
     let node = cluster.nodes.get_mut(&id).unwrap();
     let synced = node.sync_log().unwrap();
     node.break_log();
-    // Now the write is committed, and nobody can read it any more.
+    // This commits the write, but its entry can no longer be read from the failed log.
     node.store.step(Input::LogSynced(synced)).unwrap();
     let turned = node.store.turn();
     assert!(matches!(turned, Err(raftstore::Error::Log(_))), "{turned:?}");
@@ -62,9 +63,9 @@ fn who_does_not_lead_says_who_does() {
     assert_eq!(hint.map(|peer| peer.store_id), Some(leader));
     let token = cluster.put(leader, &Region { id: RegionId(9), ..region.clone() }, "a", "2");
     assert!(matches!(cluster.fates[&token], Fate::Error(RegionError::RegionNotFound { .. })));
-    // A follower answers when it has asked.
+    // A follower serves a replica read after getting a read index from the leader.
     let token = cluster.get(other, &region, "a", true);
-    cluster.until(20, "a follower reads", |cluster| cluster.fates.contains_key(&token));
+    cluster.until(20, "the follower read completes", |cluster| cluster.fates.contains_key(&token));
     assert_eq!(cluster.fates[&token], Fate::Read(Some("1".into())));
 }
 
@@ -75,14 +76,14 @@ fn a_read_waits_for_the_first_commit_of_a_new_leader() {
         must_put(&mut cluster, "a", "1");
         let (old, _) = cluster.leader_of(b"a").unwrap();
         cluster.cut.insert(old);
-        // It is elected, and nobody hears of its entries.
+        // Drop all appends, so that the new leader cannot commit an entry in its term.
         cluster.add_filter(|message, _| match &message.body {
             MessageBody::Raft { message, .. } => {
                 matches!(message.body, raft::MessageBody::Append { .. })
             }
             _ => false,
         });
-        cluster.until(100, "another one leads", |cluster| {
+        cluster.until(100, "a new leader is elected", |cluster| {
             cluster.leader_of(b"a").is_some_and(|(leader, _)| leader != old)
         });
         let (new, region) = cluster.leader_of(b"a").unwrap();
@@ -93,7 +94,7 @@ fn a_read_waits_for_the_first_commit_of_a_new_leader() {
         }
         cluster.cut.remove(&old);
         cluster.clear_filters();
-        cluster.until(100, "it is answered", |cluster| cluster.fates.contains_key(&token));
+        cluster.until(100, "the read completes", |cluster| cluster.fates.contains_key(&token));
         match (&cluster.fates[&token], loses) {
             (Fate::Read(value), false) => assert_eq!(value.as_deref(), Some(&b"1"[..])),
             (Fate::Error(RegionError::NotLeader { .. }), true) => {}
@@ -141,7 +142,7 @@ fn a_region_is_split_and_both_parts_serve() {
     for (key, value) in [("a", "1"), ("b", "2"), ("m", "1"), ("n", "2"), ("z", "1")] {
         assert_eq!(must_get(&mut cluster, key).as_deref(), Some(value), "{key}");
     }
-    // Who believes in the old region is told of both.
+    // A request with the old epoch fails, and the error lists both new regions.
     let (leader, _) = cluster.leader_of(b"a").unwrap();
     let token = cluster.put(leader, &old, "z", "3");
     let Fate::Error(RegionError::EpochNotMatch { regions }) = &cluster.fates[&token] else {
@@ -175,13 +176,14 @@ fn members_come_and_go() {
     assert_eq!(region.peers.len(), 4);
     let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
-    cluster.until(200, "the removed peer is gone", |cluster| {
+    cluster.until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&gone.store_id].store.regions().count() == 0
     });
-    assert!(cluster.pairs(gone.store_id, &region).is_empty(), "its data are gone");
+    assert!(cluster.pairs(gone.store_id, &region).is_empty(), "the removed peer's data should be deleted");
     must_put(&mut cluster, "after", "v");
     converge(&mut cluster);
-    // The store gets a new peer of the region.
+    // Add a new peer on the same store. The first request adds a learner, and the second promotes
+    // it.
     let again = member(55, gone.store_id.0, PeerRole::Voter);
     for _ in 0..2 {
         must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
@@ -190,7 +192,7 @@ fn members_come_and_go() {
         converge(&mut cluster);
     }
     let (_, region) = cluster.leader_of(b"a").unwrap();
-    assert!(region.peers.contains(&again), "first a learner, then a voter");
+    assert!(region.peers.contains(&again), "the new peer should be promoted to voter");
     assert_eq!(cluster.nodes[&gone.store_id].store.regions().count(), 1);
 }
 
@@ -202,7 +204,7 @@ fn a_leader_that_is_removed_goes_and_another_leads() {
     let own = *region.peer_on(leader).unwrap();
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, own)] });
     must_put(&mut cluster, "b", "2");
-    cluster.until(200, "the old leader is gone", |cluster| {
+    cluster.until(200, "the old leader is destroyed", |cluster| {
         cluster.nodes[&leader].store.regions().count() == 0
     });
     assert_ne!(cluster.leader_of(b"a").unwrap().0, leader);
@@ -217,7 +219,7 @@ fn a_peer_that_missed_its_removal_is_told() {
     cluster.cut.insert(gone.store_id);
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
     cluster.cut.clear();
-    cluster.until(200, "it has heard", |cluster| {
+    cluster.until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&gone.store_id].store.regions().count() == 0
     });
 }
@@ -230,19 +232,19 @@ fn who_reaches_no_member_learns_from_the_scheduler_that_it_is_gone() {
     let gone = *before.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     cluster.cut.insert(gone.store_id);
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
-    cluster.until(200, "the scheduler is asked", |cluster| {
+    cluster.until(200, "the peer queries the scheduler", |cluster| {
         cluster.looked_up.contains(&(gone.store_id, before.id))
     });
     let (_, after) = cluster.leader_of(b"a").unwrap();
     cluster.region_known(gone.store_id, before.clone());
-    assert_eq!(cluster.nodes[&gone.store_id].store.regions().count(), 1, "that says nothing new");
+    assert_eq!(cluster.nodes[&gone.store_id].store.regions().count(), 1, "an old region state should not destroy the peer");
     cluster.region_known(leader, after.clone());
-    assert_eq!(cluster.nodes[&leader].store.regions().count(), 1, "a member stays");
+    assert_eq!(cluster.nodes[&leader].store.regions().count(), 1, "a current member should not be destroyed");
     cluster.region_known(gone.store_id, after);
-    cluster.until(200, "it is gone", |cluster| {
+    cluster.until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&gone.store_id].store.regions().count() == 0
     });
-    assert!(cluster.pairs(gone.store_id, &before).is_empty(), "its data are gone");
+    assert!(cluster.pairs(gone.store_id, &before).is_empty(), "the removed peer's data should be deleted");
 }
 
 #[test]
@@ -257,11 +259,11 @@ fn a_peer_without_data_learns_from_the_scheduler_that_it_is_gone() {
     let lives =
         |cluster: &Cluster, region| cluster.nodes[&StoreId(4)].store.raft_status(region).is_some();
     let region_id = cluster.leader_of(b"a").unwrap().1.id;
-    cluster.until(200, "the learner is there", |cluster| lives(cluster, region_id));
+    cluster.until(200, "the learner is created", |cluster| lives(cluster, region_id));
     let (_, with) = cluster.leader_of(b"a").unwrap();
     cluster.cut.insert(StoreId(4));
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, learner)] });
-    cluster.until(200, "the scheduler is asked", |cluster| {
+    cluster.until(200, "the learner queries the scheduler", |cluster| {
         cluster.looked_up.contains(&(StoreId(4), region_id))
     });
     let (_, without) = cluster.leader_of(b"a").unwrap();
@@ -270,7 +272,7 @@ fn a_peer_without_data_learns_from_the_scheduler_that_it_is_gone() {
     before.epoch.conf_ver -= 1;
     for old in [before, with] {
         cluster.region_known(StoreId(4), old);
-        assert!(lives(&cluster, region_id), "that says nothing new");
+        assert!(lives(&cluster, region_id), "an old region state should not destroy the peer");
     }
     cluster.region_known(StoreId(4), without);
     assert!(!lives(&cluster, region_id));
@@ -291,7 +293,7 @@ fn a_joint_change_replaces_a_member() {
             (Some(PeerRole::Learner), old),
         ],
     });
-    cluster.until(200, "the joint state is left", |cluster| {
+    cluster.until(200, "the region leaves the joint configuration", |cluster| {
         let (_, region) = cluster.leader_of(b"a").unwrap();
         region.peers.iter().all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner))
     });
@@ -313,7 +315,7 @@ fn who_is_silent_gets_no_vote() {
     ticks(&mut cluster, 20);
     cluster.cut.insert(StoreId(4));
     for number in 0..40 {
-        // It does not sleep.
+        // Keep writing, so that the region does not hibernate.
         must_put(&mut cluster, "a", &number.to_string());
         ticks(&mut cluster, 1);
     }
@@ -338,11 +340,12 @@ fn changes_that_make_no_sense_are_refused_for_good() {
     let child = cluster.split_child(&region, "m");
     let all = region.peers.iter().map(|peer| (Some(PeerRole::Learner), *peer)).collect();
     for senseless in [
-        // A split key at the start, or none; peers that don't match those of the region.
+        // Invalid splits: no split key, a duplicate split key, and the wrong number of peers.
         RequestKind::Split { children: vec![] },
         RequestKind::Split { children: vec![child.clone(), child.clone()] },
         RequestKind::Split { children: vec![SplitChild { peer_ids: vec![], ..child }] },
-        // Who was no learner before, a second peer on a store, a voter that goes at once, nobody who votes.
+        // Invalid conf changes: a joint change with a brand-new voter, a second peer on a store, a
+        // joint change that removes a voter, and a change that leaves no voters.
         change(vec![(Some(PeerRole::Voter), new), (Some(PeerRole::Learner), old)]),
         change(vec![(Some(PeerRole::Learner), member(45, 1, PeerRole::Learner))]),
         change(vec![(None, old), (Some(PeerRole::Learner), new)]),
@@ -354,7 +357,8 @@ fn changes_that_make_no_sense_are_refused_for_good() {
         let fate = &cluster.fates[&token];
         assert!(matches!(fate, Fate::Error(RegionError::Invalid { .. })), "{what}: {fate:?}");
     }
-    // What may make sense later is not: the learner has to catch up.
+    // Promoting a learner that has not caught up may succeed later, so it must not be rejected as
+    // invalid.
     must(&mut cluster, "m", |_, _| change(vec![(Some(PeerRole::Voter), new)]));
     let (leader, region) = cluster.leader_of(b"m").unwrap();
     let token = cluster.request(leader, &region, change(vec![(Some(PeerRole::Voter), new)]));
@@ -362,7 +366,8 @@ fn changes_that_make_no_sense_are_refused_for_good() {
     assert!(!matches!(fate, Some(Fate::Error(RegionError::Invalid { .. }))), "{fate:?}");
 }
 
-/// What a peer has acknowledged it has after a crash, also if its store had another peer of the region before.
+/// A peer must keep its acknowledged entries after a crash, even if its store has a tombstone for
+/// an earlier peer of the region.
 #[test]
 fn who_comes_back_keeps_what_it_has_acknowledged() {
     for seed in 0..30 {
@@ -371,7 +376,7 @@ fn who_comes_back_keeps_what_it_has_acknowledged() {
         let (leader, region) = cluster.leader_of(b"a").unwrap();
         let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
         must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
-        cluster.until(200, "the removed peer is gone", |cluster| {
+        cluster.until(200, "the removed peer is destroyed", |cluster| {
             cluster.nodes[&gone.store_id].store.regions().count() == 0
         });
         let (leader, region) = cluster.leader_of(b"a").unwrap();
@@ -390,12 +395,13 @@ fn who_comes_back_keeps_what_it_has_acknowledged() {
         let last = status.map(|status| status.last_index);
         assert!(
             Some(matched) <= last,
-            "seed {seed}: {matched} was acknowledged, {last:?} is there"
+            "seed {seed}: acknowledged index {matched}, but the last index is {last:?}"
         );
     }
 }
 
-/// A store whose log begins after what its engine has, without the snapshot that would say the rest.
+/// A store must fail to open if its log starts after the applied index and no snapshot covers the
+/// gap.
 #[test]
 #[should_panic(expected = "entries are missing")]
 fn a_store_whose_engine_has_lost_entries_refuses_to_start() {
@@ -413,7 +419,7 @@ fn a_store_whose_engine_has_lost_entries_refuses_to_start() {
     cluster.start(StoreId(1));
 }
 
-/// Gives a store a heartbeat, as if a leader of the region on another store had sent it.
+/// Injects a Raft heartbeat for the peer `to`, as if a leader on another store had sent it.
 fn give_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
     let from = *region.peers.iter().find(|peer| peer.store_id != to.store_id).unwrap();
     let body = raft::MessageBody::Heartbeat { commit: 0, round: 1 };
@@ -431,7 +437,7 @@ fn a_removed_peer_does_not_come_back_and_a_later_one_may() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
-    cluster.until(200, "the removed peer is gone", |cluster| {
+    cluster.until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&gone.store_id].store.regions().count() == 0
     });
     let (_, newer) = cluster.leader_of(b"a").unwrap();
@@ -444,7 +450,7 @@ fn a_removed_peer_does_not_come_back_and_a_later_one_may() {
         }
         for known in [&region, &newer] {
             give_heartbeat(&mut cluster, known, gone);
-            assert!(!lives(&cluster), "restarts: {restarts}");
+            assert!(!lives(&cluster), "the removed peer was recreated (restarts: {restarts})");
         }
     }
     give_heartbeat(&mut cluster, &newer, Peer { id: PeerId(77), ..gone });
@@ -468,7 +474,7 @@ fn a_region_that_a_split_will_bring_is_not_begun_by_a_message() {
     let own = *child.peer_on(away.store_id).unwrap();
     give_heartbeat(&mut cluster, &child, own);
     let status = cluster.nodes[&away.store_id].store.raft_status(child.id);
-    assert!(status.is_none(), "its keys are still those of the old region");
+    assert!(status.is_none(), "no peer should be created while the parent owns the range");
     cluster.cut.clear();
     converge(&mut cluster);
     assert_eq!(cluster.nodes[&away.store_id].store.regions().count(), 2);
@@ -484,7 +490,8 @@ fn a_snapshot_waits_until_nobody_can_come_back_who_had_its_keys() {
         children: vec![cluster.split_child(region, "m")],
     });
     let child = regions[1].id;
-    // So much that only a snapshot brings the new region up to date, while the log still brings the split.
+    // Write enough that the child needs a snapshot. The parent still gets the split through its
+    // log.
     for number in 0..60 {
         must_put(&mut cluster, &format!("n{number}"), "v");
     }
@@ -497,20 +504,21 @@ fn a_snapshot_waits_until_nobody_can_come_back_who_had_its_keys() {
         cluster.nodes[&third].store.regions().any(|region| region.id == child)
     });
     let mut rounds = 0;
-    cluster.until(100, "some time passes", |cluster| {
+    cluster.until(100, "60 ticks have passed", |cluster| {
         rounds += 1;
-        assert_eq!(base(cluster), 5, "a crash would bring back the region with all keys");
+        assert_eq!(base(cluster), 5, "the snapshot should be rejected until the split is durable");
         rounds == 60
     });
-    // A power cut takes the split, and the old region comes back with its log.
+    // The crash may lose the split, in which case the parent replays it from its log.
     cluster.crash(third);
     cluster.start(third);
     cluster.held.clear();
     converge(&mut cluster);
-    assert!(5 < base(&cluster), "the new region came by a snapshot");
+    assert!(5 < base(&cluster), "the child should catch up by snapshot");
 }
 
-/// A group of two becomes a group of one, and everybody loses power, at any moment of it: whoever is left leads.
+/// Shrinks a two-peer group to one peer, and crashes both stores at varying points. The group must
+/// elect a leader after the restart.
 #[test]
 fn who_stays_alone_leads_after_a_power_cut() {
     for seed in 0..60 {
@@ -534,7 +542,8 @@ fn who_stays_alone_leads_after_a_power_cut() {
     }
 }
 
-/// Entries that are few and large, while a follower is away that needs them.
+/// A log with few but large entries must be compacted, even if an isolated follower still needs
+/// them.
 #[test]
 fn logs_are_bounded_by_bytes_too() {
     let config = StoreConfig {
@@ -556,11 +565,11 @@ fn logs_are_bounded_by_bytes_too() {
     cluster.until(20, "the logs are compacted", |cluster| {
         cluster.nodes.keys().all(|id| *id == away || bytes(cluster, *id) <= 21_000)
     });
-    // So much is kept for the one that is away.
+    // The leader retains up to the byte limit for the isolated follower.
     assert!(15_000 < bytes(&cluster, leader));
     cluster.cut.clear();
     converge(&mut cluster);
-    // What is there after a start is counted.
+    // The log size is restored after a restart.
     let before = bytes(&cluster, leader);
     cluster.crash(leader);
     cluster.start(leader);
@@ -578,7 +587,7 @@ fn a_store_without_space_takes_nothing_that_needs_more() {
         let store = &mut cluster.nodes.get_mut(&id).unwrap().store;
         store.step(Input::DiskRoom(room)).unwrap();
     };
-    // A follower goes on.
+    // A follower with a full disk does not block writes.
     set_room(&mut cluster, follower, DiskRoom::None);
     must_put(&mut cluster, "b", "2");
     set_room(&mut cluster, leader, DiskRoom::Little);
@@ -599,9 +608,10 @@ fn a_store_without_space_takes_nothing_that_needs_more() {
         is_urgent: true,
     };
     let token = cluster.request(leader, &region, free);
-    cluster.until(20, "it is deleted", |cluster| cluster.fates.contains_key(&token));
+    cluster.until(20, "the delete completes", |cluster| cluster.fates.contains_key(&token));
     assert!(matches!(cluster.fates[&token], Fate::Written(_)));
-    // What was decided in a term is taken if it only removes, or ends what is under way; of the last space nobody gets more.
+    // A term-bound write is accepted at low disk space only if it is urgent. A full disk rejects
+    // even urgent writes.
     let term = cluster.nodes[&leader].views[&region.id].leads_in.unwrap();
     let cases = [(DiskRoom::Little, true), (DiskRoom::Little, false), (DiskRoom::None, true)];
     for (room, frees) in cases {
@@ -615,7 +625,7 @@ fn a_store_without_space_takes_nothing_that_needs_more() {
             command,
         };
         let token = cluster.request(leader, &region, kind);
-        cluster.until(20, "it is answered", |cluster| cluster.fates.contains_key(&token));
+        cluster.until(20, "the write completes", |cluster| cluster.fates.contains_key(&token));
         let is_taken = frees && room == DiskRoom::Little;
         assert_eq!(matches!(cluster.fates[&token], Fate::Written(_)), is_taken);
     }
@@ -639,24 +649,25 @@ fn what_a_split_has_made_outlives_a_parent_that_is_gone_before() {
     must(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
-    // Its peer is replaced by another one before it has applied the split.
+    // Replace the stalled store's peer of the parent before that peer applies the split.
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, slow)] });
     let again = member(55, slow.store_id.0, PeerRole::Learner);
     must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
         changes: vec![(Some(PeerRole::Learner), again)],
     });
-    cluster.until(200, "the old peer is gone", |cluster| {
+    cluster.until(200, "the old peer is destroyed", |cluster| {
         let mut regions = cluster.nodes[&slow.store_id].store.regions();
         regions.all(|region| region.peer_on(slow.store_id).is_none_or(|peer| peer.id != slow.id))
     });
     cluster.stalled.clear();
     converge(&mut cluster);
     let (_, child) = cluster.leader_of(b"z").unwrap();
-    assert_eq!(cluster.pairs(slow.store_id, &child).len(), 1, "the data of the new region stay");
+    assert_eq!(cluster.pairs(slow.store_id, &child).len(), 1, "the child's data should be kept");
 }
 
-/// The peer of a region is replaced while it waits for a snapshot, and has not applied a split that the snapshot knows. What the
-/// split has made comes back by a snapshot as well, which must not be there before the split.
+/// Replaces a peer that has a pending snapshot and an unapplied split that precedes the snapshot.
+/// The child's peer is replaced too. The store must not install the child's snapshot before it has
+/// applied the split.
 #[test]
 fn who_comes_back_waits_for_the_split_that_has_made_its_region() {
     let mut cluster = Cluster::new(19, 3, 3, config());
@@ -676,7 +687,7 @@ fn who_comes_back_waits_for_the_split_that_has_made_its_region() {
     }
     cluster.cut.clear();
     let base = |cluster: &Cluster| cluster.nodes[&slow].log.bounds(region.id.0).unwrap().base_index;
-    cluster.until(200, "a snapshot comes", |cluster| 40 < base(cluster));
+    cluster.until(200, "the follower receives a snapshot", |cluster| 40 < base(cluster));
 
     for (key, id) in [("a", 5001), ("z", 5002)] {
         let old = *cluster.leader_of(key.as_bytes()).unwrap().1.peer_on(slow).unwrap();
@@ -714,17 +725,17 @@ fn what_was_decided_in_one_term_is_not_written_in_another() {
             command,
         };
         let token = cluster.request(id, &region, kind);
-        cluster.until(20, "it is answered", |cluster| cluster.fates.contains_key(&token));
+        cluster.until(20, "the write completes", |cluster| cluster.fates.contains_key(&token));
         cluster.fates[&token].clone()
     };
     assert!(matches!(write_in(&mut cluster, leader, before), Fate::Written(_)));
 
-    // Away and back: others may have written in between.
+    // Transfer the leadership away and back. Another leader could have written in between.
     let other = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     let own = *region.peer_on(leader).unwrap();
     for (from, to) in [(leader, other), (other.store_id, own)] {
         cluster.request(from, &region, RequestKind::TransferLeader { to: to.id });
-        cluster.until(60, "another one leads", |cluster| {
+        cluster.until(60, "the leader transfer completes", |cluster| {
             leads_in(cluster, to.store_id).is_some() && leads_in(cluster, from).is_none()
         });
     }

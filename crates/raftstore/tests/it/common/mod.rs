@@ -1,4 +1,4 @@
-//! What the tests of stores in a box do again and again.
+//! Shared helpers for tests that use the deterministic test cluster.
 
 use raftstore::{
     StoreConfig,
@@ -7,7 +7,7 @@ use raftstore::{
 };
 use types::{Peer, PeerId, PeerRole, Region, StoreId};
 
-/// Settings that compact logs soon.
+/// Returns a configuration that compacts Raft logs aggressively.
 pub(crate) fn config() -> StoreConfig {
     StoreConfig {
         log_gc_ticks: 5,
@@ -17,10 +17,10 @@ pub(crate) fn config() -> StoreConfig {
     }
 }
 
-/// Puts a pair, trying again until it is there.
+/// Puts a key/value pair, and retries until the write succeeds.
 pub(crate) fn must_put(cluster: &mut Cluster, key: &str, value: &str) {
     let mut token = None;
-    cluster.until(200, "a put", |cluster| {
+    cluster.until(200, "the put succeeds", |cluster| {
         if let Some(token) = token
             && let Some(fate) = cluster.fates.get(&token)
         {
@@ -37,7 +37,8 @@ pub(crate) fn must_put(cluster: &mut Cluster, key: &str, value: &str) {
     });
 }
 
-/// Asks for something of the region with `key` until it is done.
+/// Sends an admin request to the region containing `key`, and retries until it is applied. Returns
+/// the resulting regions.
 pub(crate) fn must(
     cluster: &mut Cluster,
     key: &str,
@@ -45,7 +46,7 @@ pub(crate) fn must(
 ) -> Vec<Region> {
     let mut token = None;
     let mut changed = Vec::new();
-    cluster.until(300, "a change of the region", |cluster| {
+    cluster.until(300, "the admin request is applied", |cluster| {
         match token.and_then(|token| cluster.fates.get(&token)) {
             Some(Fate::Changed(regions)) => {
                 changed = regions.clone();
@@ -63,11 +64,11 @@ pub(crate) fn must(
     changed
 }
 
-/// Reads a key at whoever leads its region.
+/// Reads a key from the leader of its region, and retries until the read succeeds.
 pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
     let mut token = None;
     let mut found = None;
-    cluster.until(200, "a get", |cluster| {
+    cluster.until(200, "the get succeeds", |cluster| {
         match token.and_then(|token| cluster.fates.get(&token)) {
             Some(Fate::Read(value)) => {
                 found = value.as_ref().map(|value| String::from_utf8(value.to_vec()).unwrap());
@@ -84,23 +85,23 @@ pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
     found
 }
 
-/// Lets so many ticks pass at every store.
+/// Runs the cluster for `count` ticks.
 pub(crate) fn ticks(cluster: &mut Cluster, count: u32) {
     let mut left = count;
-    cluster.until(count, "ticks", |_| {
+    cluster.until(count, "the ticks have passed", |_| {
         left -= 1;
         left == 0
     });
 }
 
-/// A member of a region.
+/// Returns the metadata of a peer with the given ID, store and role.
 pub(crate) fn member(id: u64, store: u64, role: PeerRole) -> Peer {
     Peer { id: PeerId(id), store_id: StoreId(store), role }
 }
 
-/// Waits until every member of every region has the same pairs.
+/// Runs the cluster until all replicas of each region have the same metadata, apply state and data.
 pub(crate) fn converge(cluster: &mut Cluster) {
-    cluster.until(400, "all replicas are equal", |cluster| {
+    cluster.until(400, "all replicas converge", |cluster| {
         let regions: Vec<Region> = cluster
             .nodes
             .values()

@@ -1,4 +1,4 @@
-//! Clients: one request after the other, each until it has succeeded.
+//! Client operations, each of which is retried until it succeeds.
 
 use raftstore::{
     store::Token,
@@ -8,35 +8,35 @@ use types::{Bytes, KeyRange, Modify, Region, RegionError};
 
 use super::PATIENCE;
 
-/// After so many milliseconds without an answer a client asks who leads now. Its first request may still be carried out
-/// later; what these clients write is the same each time.
+/// The time in milliseconds after which a client looks up the leader again and retries. The first
+/// attempt may still be applied later, which is harmless because the writes are idempotent.
 const TIMEOUT: u64 = 500;
-/// How long a client waits that was refused.
+/// The time in milliseconds that a client waits after an error before it retries.
 const PAUSE: u64 = 20;
 
-/// What a client wants.
+/// A client request.
 #[derive(Clone, Debug)]
 pub(crate) enum Want {
-    /// A change of one key.
+    /// Writes or deletes one key.
     Change(Modify),
-    /// A value.
+    /// Reads one key.
     Get(Bytes),
-    /// All pairs of a range.
+    /// Scans a key range.
     Scan(KeyRange),
 }
 
-/// What a client gets.
+/// The response to a client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// The change was made.
+    /// The write was applied.
     Done,
-    /// The value.
+    /// The value that a get returned.
     Value(Option<Bytes>),
-    /// The values, in the order of their keys.
+    /// The values that a scan returned, in key order.
     Values(Vec<Bytes>),
 }
 
-/// A request that is under way.
+/// One in-flight attempt of an operation.
 #[derive(Debug)]
 struct Asked {
     token: Token,
@@ -44,22 +44,22 @@ struct Asked {
     region: Region,
 }
 
-/// Something that a client wants, until it has it.
+/// A client request and its retry state.
 #[derive(Debug)]
 pub(crate) struct Operation {
     want: Want,
     begun: u64,
     asked: Option<Asked>,
-    /// It does not ask before.
+    /// The earliest time of the next attempt.
     rests_until: u64,
-    /// Where a scan goes on, and what it has seen.
+    /// The key used to route the next attempt. A scan resumes at this key.
     next: Bytes,
     values: Vec<Bytes>,
     last_error: Option<RegionError>,
 }
 
 impl Operation {
-    /// Something that a client wants from now on.
+    /// Creates an operation that starts at the time `now`.
     pub(crate) fn new(want: Want, now: u64) -> Operation {
         let next = match &want {
             Want::Change(Modify::Put { key, .. } | Modify::Delete { key, .. }) | Want::Get(key) => {
@@ -80,15 +80,15 @@ impl Operation {
         }
     }
 
-    /// Goes on, and returns the answer when there is one.
+    /// Advances the operation, and returns the response once it has succeeded.
     ///
     /// # Panics
-    /// If it takes more than [`PATIENCE`].
+    /// Panics if the operation takes longer than [`WAIT_TIMEOUT`].
     pub(crate) fn step(&mut self, cluster: &mut Cluster) -> Option<Answer> {
         let now = cluster.now();
         assert!(
             now <= self.begun + PATIENCE,
-            "never: {:?}, at last {:?}\n{}",
+            "request {:?} timed out, last error: {:?}\n{}",
             self.want,
             self.last_error,
             cluster.describe()
@@ -110,7 +110,7 @@ impl Operation {
                         return Some(Answer::Values(std::mem::take(&mut self.values)));
                     }
                 }
-                Some(fate) => panic!("{fate:?} is no answer to {:?}", self.want),
+                Some(fate) => panic!("unexpected outcome {fate:?} for request {:?}", self.want),
             }
             self.asked = None;
         }
@@ -133,8 +133,8 @@ impl Operation {
         None
     }
 
-    /// The network is bad, so that it may take as long as that lasts: a group of two that is cut in two can do nothing,
-    /// and one that loses most messages little.
+    /// Restarts the operation's timeout. This is called while network faults are active, because a
+    /// partitioned or lossy group may make no progress until they end.
     pub(crate) fn be_patient(&mut self, now: u64) {
         self.begun = now;
     }

@@ -1,5 +1,6 @@
-//! The course's generic test: clients put and scan, each in a range of its own, while the network is bad, members
-//! change and regions are split; nothing that was acknowledged may be missing, doubled or in the wrong order.
+//! The TinyKV course's `GenericTest`. Each client puts and scans keys in its own range, during
+//! network faults, conf changes and splits. No acknowledged write may be lost, duplicated or
+//! reordered.
 
 use types::{Bytes, KeyRange, Modify};
 
@@ -9,34 +10,34 @@ use super::{
     operators::{ConfChanger, NetworkChaos},
 };
 
-/// The course calls the whole of it three times in each test.
+/// The number of iterations per test, as in the course.
 const ITERATIONS: u32 = 3;
 
-/// How many milliseconds a client rests at most, for each client that there is: twenty clients don't make twenty times
-/// the work of one.
+/// The maximum pause between a client's operations in milliseconds, multiplied by the number of
+/// clients. This keeps the total load roughly independent of the client count.
 const REST: u64 = 15;
 
-/// What is done to the cluster.
+/// The workload and faults of a test.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GenericTest {
-    /// How many clients there are.
+    /// The number of concurrent clients.
     pub(crate) clients: u64,
-    /// The network loses messages.
+    /// Whether the network drops messages.
     pub(crate) unreliable: bool,
-    /// All stores crash after each iteration.
+    /// Whether all stores crash after each iteration.
     pub(crate) crash: bool,
-    /// The network is cut into two, each time somewhere else.
+    /// Whether the network is repeatedly split into two random partitions.
     pub(crate) partitions: bool,
-    /// Logs are compacted at this length.
+    /// The number of entries at which Raft logs are compacted.
     pub(crate) maxraftlog: Option<u64>,
-    /// Members come and go.
+    /// Whether peers are randomly added and removed.
     pub(crate) confchange: bool,
-    /// Regions are split at 200 bytes if they have 300.
+    /// Whether regions that reach 300 bytes are split at 200 bytes.
     pub(crate) split: bool,
 }
 
 impl GenericTest {
-    /// Nothing is done to it.
+    /// The base settings, with no clients and no faults.
     pub(crate) const NONE: GenericTest = GenericTest {
         clients: 0,
         unreliable: false,
@@ -47,7 +48,8 @@ impl GenericTest {
         split: false,
     };
 
-    /// Runs the test with the seeds that `COURSE_FROM` and `COURSE_SEEDS` say, or one.
+    /// Runs the test for `COURSE_SEEDS` seeds, starting at `COURSE_FROM`. Both environment
+    /// variables default to 1.
     pub(crate) fn run(self) {
         let number = |name: &str, otherwise: u64| {
             std::env::var(name).map_or(otherwise, |value| value.parse().unwrap())
@@ -60,20 +62,20 @@ impl GenericTest {
     }
 }
 
-/// A client and its keys.
+/// A client that writes and scans its own key range.
 #[derive(Debug)]
 struct Client {
     id: u64,
-    /// How many pairs it has put.
+    /// The number of completed puts.
     puts: u64,
-    /// How many it has scanned.
+    /// The number of completed scans.
     scans: u64,
-    /// The values that it has put, in order.
+    /// The concatenation of all values written so far.
     last: String,
     operation: Option<Operation>,
-    /// How long it rests at most after each operation.
+    /// The maximum pause after each operation, in milliseconds.
     rest: u64,
-    /// It begins nothing before.
+    /// The earliest start time of the next operation.
     rests_until: u64,
 }
 
@@ -90,17 +92,18 @@ impl Client {
         Client { id, rest, puts: 0, scans: 0, last: String::new(), operation: None, rests_until: 0 }
     }
 
-    /// All that it has put.
+    /// Returns the key range that covers all of the client's completed puts.
     fn range(&self) -> KeyRange {
         KeyRange::new(key(self.id, 0), key(self.id, self.puts))
     }
 
     fn check(&self, values: &[Bytes]) {
         let found = String::from_utf8(values.concat()).unwrap();
-        assert_eq!(found, self.last, "client {} has put the latter", self.id);
+        assert_eq!(found, self.last, "client {} should read back the values that it wrote", self.id);
     }
 
-    /// Goes on; begins nothing new if it `stops` and has put something. Returns whether something is under way.
+    /// Advances the client, and returns whether it is still busy. If `is_stopping` is set, the
+    /// client starts no new operation once it has completed a put.
     fn step(&mut self, course: &mut Course, is_bad: bool, stops: bool) -> bool {
         let owes = self.puts == 0;
         let cluster = &mut course.cluster;
@@ -134,7 +137,7 @@ impl Client {
                 self.check(&values);
                 self.scans += 1;
             }
-            Some(Answer::Value(_)) => unreachable!("it has not asked for one"),
+            Some(Answer::Value(_)) => unreachable!("this client never sends a get"),
         }
         self.operation = None;
         self.rests_until = cluster.now() + cluster.rng().range(0..=self.rest);
@@ -142,7 +145,7 @@ impl Client {
     }
 }
 
-/// One client after the iteration: reads everything, then deletes it.
+/// Verifies and then deletes one client's keys at the end of an iteration.
 #[derive(Debug)]
 struct Cleaner {
     client: Client,
@@ -156,7 +159,7 @@ impl Cleaner {
         Cleaner { client, operation, deleted: 0 }
     }
 
-    /// Goes on. Returns whether there is more to do.
+    /// Advances the cleanup, and returns whether any work remains.
     fn step(&mut self, course: &mut Course) -> bool {
         match self.operation.step(&mut course.cluster) {
             None => return true,
@@ -204,7 +207,7 @@ impl Run {
         }
     }
 
-    /// Clients put and scan for five seconds.
+    /// Runs the client workload for five seconds with the configured faults.
     fn serve(&mut self) {
         let rest = REST * self.test.clients;
         self.clients = (0..self.test.clients).map(|id| Client::new(id, rest)).collect();
@@ -222,19 +225,20 @@ impl Run {
             self.course.heal();
             self.pass(ELECTION, true);
         }
-        // Each has its own patience.
+        // Wait for the pending operations. Each one enforces its own timeout.
         while self.pass(1, true) {}
         let changes = self.changer.take().map_or(0, |changer| changer.done);
         let (puts, scans) = self.clients.iter().fold((0, 0), |(puts, scans), client| {
-            assert!(client.puts > 0, "client {} has put nothing", client.id);
+            assert!(client.puts > 0, "client {} completed no puts", client.id);
             (puts + client.puts, scans + client.scans)
         });
-        assert_eq!(0 < changes, self.test.confchange, "{changes} changes of the members");
+        assert_eq!(0 < changes, self.test.confchange, "unexpected number of conf changes: {changes}");
         let regions = self.course.regions().len();
-        println!("{puts} puts, {scans} scans, {changes} changes of the members, {regions} regions");
+        println!("{puts} puts, {scans} scans, {changes} conf changes, {regions} regions");
     }
 
-    /// Time passes. Returns whether anything is under way in the end.
+    /// Advances virtual time. Returns whether any operation or conf change is still in progress
+    /// afterwards.
     fn pass(&mut self, milliseconds: u64, stops: bool) -> bool {
         let mut is_busy = false;
         let is_bad = self.chaos.is_some();
@@ -255,7 +259,7 @@ impl Run {
         is_busy
     }
 
-    /// What was put is there, once and in order; then it is deleted.
+    /// Checks that every written value exists exactly once and in order, and then deletes all keys.
     fn clean(&mut self) {
         let now = self.course.cluster.now();
         let clients = std::mem::take(&mut self.clients).into_iter();

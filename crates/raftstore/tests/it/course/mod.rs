@@ -1,21 +1,26 @@
-//! The course's cluster for the tests of its projects 2B, 2C and 3B: five stores, a scheduler's wishes, clients.
+//! The test harness for projects 2B, 2C and 3B of the TinyKV course: a cluster, a mock scheduler
+//! and clients.
 //!
-//! Time is virtual: a test says how many milliseconds pass, and a seed decides everything that happens in them. What
-//! the course does in threads that wait, machines do here that are stepped once a millisecond: clients (`client.rs`),
-//! and what changes networks and members (`operators.rs`). `generic.rs` puts them together.
+//! Tests run in virtual time and are deterministic for a given seed. The course's threads are
+//! replaced by state machines that are stepped once per millisecond. `client.rs` has the clients,
+//! `operators.rs` has network faults, conf changes and splits, and `generic.rs` combines them.
 //!
-//! Where our stores differ from the course's, and what the tests do about it:
-//! - A new voter is added as a learner, and becomes a voter when it is asked for again and has what the log begins
-//!   with: a group must not be stranded whose majority has nothing. The scheduler asks again every 100 ms until the
-//!   peer votes.
-//! - A restart is a power cut: of what was not synced any part may be lost.
-//! - Reads ask the leader's quorum and then look at the engine, instead of going through the log. Clients can't tell.
-//! - A client whose request hangs at a leader that is cut off asks after 500 ms who leads now. What it writes twice is
-//!   the same.
-//! - A change of the members has its 5 s from the moment at which the network is whole: two members that are cut off
-//!   from each other can change nothing. Clients have 5 s whatever happens, as in the course.
-//! - Messages take 3 to 15 ms and clients rest between operations, which keeps a debug build faster than real time.
-//! - In the end a client's values must be equal to those that it put, where the course asks that each is there once.
+//! The harness differs from the course in these ways:
+//!
+//! - A new voter joins as a learner, because a majority of empty voters would stall the group. A
+//!   repeated request promotes it once it no longer needs a snapshot. The mock scheduler repeats
+//!   the request every 100 ms.
+//! - A restart simulates a power loss, so any write that was not fsynced may be lost.
+//! - Reads use ReadIndex instead of going through the log. Clients cannot observe the difference.
+//! - A client looks up the leader again and retries after 500 ms without a response. Its writes are
+//!   idempotent.
+//! - The 5 s timeout for a conf change starts when the network heals, because a partitioned
+//!   two-peer group cannot make progress. The course's 5 s timeout for client requests is likewise
+//!   suspended while network faults are active.
+//! - Messages take 3 to 15 ms and clients pause between operations, which keeps a debug build
+//!   faster than real time.
+//! - The final check requires a client's values to equal those that it wrote. The course only
+//!   requires each value to appear once.
 
 pub(crate) mod client;
 pub(crate) mod generic;
@@ -36,28 +41,30 @@ use types::{Bytes, Cf, Modify, Peer, PeerId, PeerRole, Region, RegionId, StoreId
 use client::{Answer, Operation, Want};
 use operators::Splitter;
 
-/// Ticks of an election timeout, at least.
+/// The minimum election timeout in ticks.
 const ELECTION_TICKS: u32 = 10;
-/// The same in milliseconds.
+/// The minimum election timeout in milliseconds.
 pub(crate) const ELECTION: u64 = ELECTION_TICKS as u64 * TICK;
-/// A second.
+/// One second in milliseconds.
 pub(crate) const SECOND: u64 = 1000;
-/// How many milliseconds a message takes: slow enough that a debug build does five seconds in less than one.
+/// The range of message delays in milliseconds. It limits the traffic, so that a debug build
+/// simulates five seconds in less than one.
 const DELAYS: RangeInclusive<u64> = 3..=15;
-/// What somebody waits for happens within this time, or the test fails.
+/// The time in milliseconds after which a wait fails the test.
 pub(crate) const PATIENCE: u64 = 5 * SECOND;
 
-/// What the course's tests change of its configuration.
+/// The settings that the course's tests override.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
-    /// The log is compacted when it has so many applied entries.
+    /// The number of applied entries at which the log is compacted.
     pub(crate) log_gc_limit: Option<u64>,
-    /// A region of more than the first number of bytes is split where its size comes to the second one.
+    /// The region size that triggers a split, and the offset at which the region is split, both in
+    /// bytes.
     pub(crate) split: Option<(usize, usize)>,
 }
 
 impl Settings {
-    /// The configuration of the stores.
+    /// Returns the store configuration for these settings.
     pub(crate) fn config(self) -> StoreConfig {
         let mut config = StoreConfig::new(StoreId(0));
         config.core.election_ticks = ELECTION_TICKS;
@@ -71,7 +78,7 @@ impl Settings {
     }
 }
 
-/// The course's cluster.
+/// A test cluster with the helper methods of the course's test suite.
 #[derive(Debug)]
 pub(crate) struct Course {
     pub(crate) cluster: Cluster,
@@ -80,18 +87,18 @@ pub(crate) struct Course {
 }
 
 impl Course {
-    /// `stores` stores with one region, after its first election.
+    /// Creates a cluster of `stores` stores with one region, and waits for its first leader.
     pub(crate) fn new(seed: u64, stores: u64, settings: Settings) -> Course {
         let mut cluster = Cluster::new(seed, stores, stores, settings.config());
         cluster.delays = DELAYS;
         let splitter = settings.split.map(|(max, at)| Splitter::new(max, at));
         let mut course = Course { cluster, stores, splitter };
         course.pass(1);
-        course.wait("a leader", |course| course.cluster.leader_of(b"").is_some());
+        course.wait("a leader is elected", |course| course.cluster.leader_of(b"").is_some());
         course
     }
 
-    /// Milliseconds pass.
+    /// Advances virtual time by `milliseconds`.
     pub(crate) fn pass(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds {
             self.cluster.millisecond();
@@ -101,10 +108,10 @@ impl Course {
         }
     }
 
-    /// Time passes until `done`.
+    /// Advances virtual time until `done` returns true.
     ///
     /// # Panics
-    /// If it takes more than [`PATIENCE`].
+    /// Panics if that takes longer than [`WAIT_TIMEOUT`].
     pub(crate) fn wait(&mut self, what: &str, mut done: impl FnMut(&mut Course) -> bool) {
         for _ in 0..PATIENCE {
             if done(self) {
@@ -112,22 +119,23 @@ impl Course {
             }
             self.pass(1);
         }
-        panic!("never: {what}\n{}", self.cluster.describe());
+        panic!("timed out waiting until {what}\n{}", self.cluster.describe());
     }
 
-    /// The region with `key`, as a scheduler knows it.
+    /// Waits until the region containing `key` has a leader, and returns the leader's state of the
+    /// region.
     pub(crate) fn region(&mut self, key: &str) -> Region {
-        self.wait("somebody leads", |course| course.cluster.leader_of(key.as_bytes()).is_some());
+        self.wait("the region has a leader", |course| course.cluster.leader_of(key.as_bytes()).is_some());
         self.cluster.leader_of(key.as_bytes()).unwrap().1
     }
 
-    /// The store that leads the region with `key`.
+    /// Returns the store that leads the region containing `key`.
     pub(crate) fn leader(&mut self, key: &str) -> StoreId {
         self.region(key);
         self.cluster.leader_of(key.as_bytes()).unwrap().0
     }
 
-    /// All regions, in the order of their keys.
+    /// Returns all regions in key order.
     pub(crate) fn regions(&mut self) -> Vec<Region> {
         let mut regions = vec![self.region("")];
         while let Some(end) = regions.last().map(|region| &region.range.end)
@@ -149,47 +157,47 @@ impl Course {
         }
     }
 
-    /// Puts a pair.
+    /// Puts a key/value pair into the default column family.
     pub(crate) fn must_put(&mut self, key: &str, value: &str) {
         self.must_put_cf(Cf::Default, key, value);
     }
 
-    /// Puts a pair into a family.
+    /// Puts a key/value pair into the column family `cf`.
     pub(crate) fn must_put_cf(&mut self, cf: Cf, key: &str, value: &str) {
         let (key, value) = (bytes(key), bytes(value));
         self.must(Want::Change(Modify::Put { cf, key, value }));
     }
 
-    /// Deletes a key of a family.
+    /// Deletes a key from the column family `cf`.
     pub(crate) fn must_delete_cf(&mut self, cf: Cf, key: &str) {
         self.must(Want::Change(Modify::Delete { cf, key: bytes(key) }));
     }
 
-    /// Reads a key, which must have this value.
+    /// Reads a key and asserts that it has the given value.
     pub(crate) fn must_get(&mut self, key: &str, value: &str) {
         let answer = self.must(Want::Get(bytes(key)));
         assert_eq!(answer, Answer::Value(Some(bytes(value))), "{key}");
     }
 
-    /// Waits until a store's engine has this under a key.
+    /// Waits until `key` has the given value in the column family `cf` of a store's engine.
     pub(crate) fn must_have_cf(&mut self, store: u64, cf: Cf, key: &str, value: Option<&str>) {
         let value = value.map(bytes);
-        self.wait(&format!("store {store} has {value:?} as {key}"), |course| {
+        self.wait(&format!("store {store} has {key} = {value:?}"), |course| {
             course.cluster.value(StoreId(store), cf, key) == value
         });
     }
 
-    /// Waits until a store's engine has this under a key.
+    /// Waits until `key` has the given value in a store's engine.
     pub(crate) fn must_have(&mut self, store: u64, key: &str, value: &str) {
         self.must_have_cf(store, Cf::Default, key, Some(value));
     }
 
-    /// Waits until a store's engine has nothing under a key.
+    /// Waits until `key` is absent from a store's engine.
     pub(crate) fn must_have_none(&mut self, store: u64, key: &str) {
         self.must_have_cf(store, Cf::Default, key, None);
     }
 
-    /// Only stores of the same side hear of each other.
+    /// Partitions the network by dropping all messages between the two groups of stores.
     pub(crate) fn partition(&mut self, one: &[u64], other: &[u64]) {
         let side = |stores: &[u64]| stores.iter().copied().map(StoreId).collect::<BTreeSet<_>>();
         let (one, other) = (side(one), side(other));
@@ -199,12 +207,12 @@ impl Course {
         });
     }
 
-    /// The network is whole and loses nothing.
+    /// Removes all partitions and message loss.
     pub(crate) fn heal(&mut self) {
         self.cluster.clear_filters();
     }
 
-    /// Asks whoever leads the region for something, again and again until it is to be seen.
+    /// Repeatedly sends a request to the region's leader until `is_done` returns true.
     fn must_see(
         &mut self,
         region_id: RegionId,
@@ -225,44 +233,44 @@ impl Course {
         });
     }
 
-    /// Hands the leadership of a region to the peer with this id.
+    /// Transfers a region's leadership to `peer`, and waits for the transfer to complete.
     pub(crate) fn must_transfer_leader(&mut self, region_id: u64, peer: u64) {
         let (region_id, to) = (RegionId(region_id), PeerId(peer));
         let kind = RequestKind::TransferLeader { to };
-        self.must_see(region_id, &format!("peer {peer} leads"), &kind, |course, region| {
+        self.must_see(region_id, &format!("peer {peer} is the leader"), &kind, |course, region| {
             let leader = operators::leader_by_id(&course.cluster, region_id);
             let store = region.peers.iter().find(|peer| peer.id == to).map(|peer| peer.store_id);
             leader.map(|(leader, _)| leader) == store
         });
     }
 
-    /// Adds a voter to a region.
+    /// Adds a peer to a region, and waits until it is a voter.
     pub(crate) fn must_add_peer(&mut self, region_id: u64, store: u64, peer: u64) {
         let peer = voter(store, peer);
         let changes = vec![(Some(PeerRole::Voter), peer)];
         let kind = RequestKind::ChangeMembers { changes };
-        self.must_see(RegionId(region_id), &format!("{peer:?} votes"), &kind, |_, region| {
+        self.must_see(RegionId(region_id), &format!("{peer:?} is a voter"), &kind, |_, region| {
             region.peers.contains(&peer)
         });
     }
 
-    /// Removes the peer on a store from a region.
+    /// Removes a peer from a region, and waits until the leader has applied the change.
     pub(crate) fn must_remove_peer(&mut self, region_id: u64, store: u64, peer: u64) {
         let peer = voter(store, peer);
         let kind = RequestKind::ChangeMembers { changes: vec![(None, peer)] };
-        self.must_see(RegionId(region_id), &format!("{peer:?} is gone"), &kind, |_, region| {
+        self.must_see(RegionId(region_id), &format!("{peer:?} is removed"), &kind, |_, region| {
             region.peers.iter().all(|member| member.id != peer.id)
         });
     }
 
-    /// Asks once, and waits for the fate.
+    /// Sends a request without retrying, and waits for its outcome.
     pub(crate) fn once(&mut self, ask: impl FnOnce(&mut Cluster) -> Token) -> Fate {
         let token = ask(&mut self.cluster);
-        self.wait("an answer", |course| course.cluster.fates.contains_key(&token));
+        self.wait("the request completes", |course| course.cluster.fates.contains_key(&token));
         self.cluster.fates[&token].clone()
     }
 
-    /// No store keeps more than twice `limit` applied entries of any region in its log.
+    /// Asserts that no store keeps more than twice `limit` applied entries in any region's log.
     pub(crate) fn check_logs(&mut self, limit: u64) {
         for region in self.regions() {
             for (id, node) in &self.cluster.nodes {
@@ -274,14 +282,14 @@ impl Course {
                 let kept = applied.index.saturating_sub(bounds.base_index);
                 assert!(
                     kept <= 2 * limit,
-                    "store {id}, region {}: logs were not trimmed: {applied:?}, {bounds:?}",
+                    "store {id}, region {}: log was not compacted: {applied:?}, {bounds:?}",
                     region.id
                 );
             }
         }
     }
 
-    /// The power of all stores goes, and comes back.
+    /// Crashes all stores, and restarts them after an election timeout.
     pub(crate) fn restart_all(&mut self) {
         for id in 1..=self.stores {
             self.cluster.crash(StoreId(id));
@@ -293,7 +301,7 @@ impl Course {
     }
 }
 
-/// A member that votes.
+/// Returns the metadata of a voter with the given store and peer ID.
 pub(crate) fn voter(store: u64, peer: u64) -> Peer {
     Peer { id: PeerId(peer), store_id: StoreId(store), role: PeerRole::Voter }
 }
@@ -302,7 +310,8 @@ pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// What is in the log of each store of a region: the index and the term before its first entry.
+/// Returns the base index and term of a region's log on each store. The base is the position just
+/// before the first entry.
 pub(crate) fn log_bases(course: &Course, region: u64) -> BTreeMap<StoreId, (u64, u64)> {
     let bounds = |node: &raftstore::testing::Node| node.log.bounds(region);
     let nodes = course.cluster.nodes.iter();

@@ -1,5 +1,5 @@
-//! What the course does to its clusters while clients use them: partitions, losses, changes of the members; and what
-//! its scheduler does: splits of regions that have become large.
+//! Background activity for the course tests: network partitions, message loss, random conf changes
+//! and size-based splits.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,15 @@ use types::{Bytes, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
 use super::{Course, ELECTION, PATIENCE, voter};
 
-/// How often a region's leader tells the scheduler of it, and is asked again for what is not done yet.
+/// The simulated region heartbeat interval in milliseconds. The mock scheduler repeats unfinished
+/// requests at this rate.
 const HEARTBEAT: u64 = 100;
-/// How often the size of regions is looked at.
+/// The interval between split checks in milliseconds.
 const SPLIT_CHECK: u64 = 100;
-/// The share of messages that each filter of an unreliable network loses.
+/// The fraction of messages that each filter of an unreliable network drops.
 const LOSS: f64 = 0.1;
 
-/// The region with this id as the one that leads it in the latest term knows it.
+/// Returns the store and region state of the leader with the highest term in region `id`.
 pub(crate) fn leader_by_id(cluster: &Cluster, id: RegionId) -> Option<(StoreId, Region)> {
     let leaders = cluster.nodes.iter().filter_map(|(store, node)| {
         let status = node.store.raft_status(id)?;
@@ -30,7 +31,7 @@ pub(crate) fn leader_by_id(cluster: &Cluster, id: RegionId) -> Option<(StoreId, 
     newest.map(|(_, store, region)| (store, region.clone()))
 }
 
-/// Asks a leader for something, unless it was just asked.
+/// Sends a request to the leader, unless the previous one was sent within the heartbeat interval.
 pub(crate) fn ask_again(
     cluster: &mut Cluster,
     asked: &mut Option<(Token, u64)>,
@@ -45,7 +46,7 @@ pub(crate) fn ask_again(
     }
 }
 
-/// Makes the network bad.
+/// Injects network partitions and message loss.
 #[derive(Debug)]
 pub(crate) struct NetworkChaos {
     pub(crate) unreliable: bool,
@@ -54,12 +55,13 @@ pub(crate) struct NetworkChaos {
 }
 
 impl NetworkChaos {
-    /// Begins when `now` has come.
+    /// Creates a fault injector whose first fault starts at the time `now`.
     pub(crate) fn new(unreliable: bool, partitions: bool, now: u64) -> NetworkChaos {
         NetworkChaos { unreliable, partitions, next: now }
     }
 
-    /// A millisecond passes. Without partitions the losses add up, as they do in the course.
+    /// Injects new faults when they are due. Call this once per millisecond. Without partitions,
+    /// the loss filters accumulate, as they do in the course.
     pub(crate) fn step(&mut self, course: &mut Course) {
         let now = course.cluster.now();
         if now < self.next {
@@ -80,7 +82,7 @@ impl NetworkChaos {
     }
 }
 
-/// A change of the members that is under way.
+/// A conf change in progress.
 #[derive(Debug)]
 struct Change {
     region: RegionId,
@@ -90,32 +92,33 @@ struct Change {
     asked: Option<(Token, u64)>,
 }
 
-/// Adds and removes members of random regions, one after the other.
+/// Adds and removes peers of random regions, one change at a time.
 ///
-/// A change is done within [`PATIENCE`]; while the network is bad it may take longer: a group of two that is cut in two
-/// can change nothing.
+/// Each change must finish within [`WAIT_TIMEOUT`]. The timeout is suspended while network faults
+/// are active, because a partitioned two-peer group cannot make progress.
 #[derive(Debug)]
 pub(crate) struct ConfChanger {
     change: Option<Change>,
     next: u64,
-    /// When the network was bad for the last time.
+    /// The last time at which network faults were active.
     bad: u64,
-    /// How many are done.
+    /// The number of completed conf changes.
     pub(crate) done: u64,
 }
 
 impl ConfChanger {
-    /// Begins when `now` has come.
+    /// Creates a conf changer whose first change starts at the time `now`.
     pub(crate) fn new(now: u64) -> ConfChanger {
         ConfChanger { change: None, next: now, bad: now, done: 0 }
     }
 
-    /// Whether nothing is under way.
+    /// Returns whether no conf change is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         self.change.is_none()
     }
 
-    /// A millisecond passes, in which the network was bad or not. Nothing new is begun if `stops`.
+    /// Advances the current conf change, or starts a new one unless `is_stopping` is set. Call this
+    /// once per millisecond.
     pub(crate) fn step(&mut self, course: &mut Course, is_bad: bool, stops: bool) {
         let now = course.cluster.now();
         if is_bad {
@@ -128,7 +131,7 @@ impl ConfChanger {
             return;
         };
         let until = change.begun.max(self.bad) + PATIENCE;
-        assert!(now <= until, "never: {change:?}\n{}", course.cluster.describe());
+        assert!(now <= until, "conf change timed out: {change:?}\n{}", course.cluster.describe());
         let Some((leader, region)) = leader_by_id(&course.cluster, change.region) else { return };
         let found = region.peers.iter().find(|peer| peer.id == change.peer.id);
         let is_done = if change.adds {
@@ -148,8 +151,8 @@ impl ConfChanger {
     }
 }
 
-/// Adds a voter on a random store to a region, or removes it if it is there. What a split has left as a learner becomes a
-/// voter.
+/// Picks a random region and store. The change adds a voter if the store has no peer, and removes
+/// the peer if it is a voter. A learner left by a split is promoted.
 fn draw_change(course: &mut Course) -> Option<Change> {
     let mut regions: BTreeMap<RegionId, Region> = BTreeMap::new();
     for node in course.cluster.nodes.values() {
@@ -170,22 +173,23 @@ fn draw_change(course: &mut Course) -> Option<Change> {
     Some(Change { region: region.id, peer, adds, begun, asked: None })
 }
 
-/// Has regions split that have become large.
+/// Splits regions that exceed a size limit.
 #[derive(Debug)]
 pub(crate) struct Splitter {
     max: usize,
     at: usize,
-    /// What was applied when a region was looked at and found small.
+    /// The applied index at which each region was last found to be below the limit.
     small: BTreeMap<RegionId, u64>,
 }
 
 impl Splitter {
-    /// Regions of `max` bytes and more are split where their size comes to more than `at`.
+    /// Creates a splitter for regions of at least `max` bytes. It splits at the key where the
+    /// cumulative size exceeds `at`.
     pub(crate) fn new(max: usize, at: usize) -> Splitter {
         Splitter { max, at, small: BTreeMap::new() }
     }
 
-    /// A millisecond passes.
+    /// Runs a split check when one is due. Call this once per millisecond.
     pub(crate) fn step(&mut self, cluster: &mut Cluster) {
         if !cluster.now().is_multiple_of(SPLIT_CHECK) {
             return;
@@ -221,7 +225,8 @@ impl Splitter {
         }
     }
 
-    /// The first key that lifts the size above what a region should have; none if the region is not too large.
+    /// Returns the first key at which the cumulative size exceeds `at`, or `None` if the region is
+    /// smaller than `max`.
     fn split_key(&self, pairs: &[(Bytes, Bytes)]) -> Option<Bytes> {
         let mut key = None;
         let mut size = 0;
