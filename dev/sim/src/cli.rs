@@ -1,4 +1,4 @@
-//! The commands that every kind of world has: many seeds, one seed again, known bugs.
+//! Subcommands shared by all simulations: run many seeds, replay one seed, and test mutants.
 
 use std::time::Duration;
 
@@ -11,83 +11,83 @@ use sim::{
     world::TraceText,
 };
 
-/// What is done with seeds.
+/// A simulation subcommand.
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Runs many seeds and prints what they came to. Fails if one of them fails.
+    /// Runs many seeds and prints a summary. Fails if any seed fails.
     Run {
-        /// How many seeds.
+        /// Number of seeds to run.
         #[arg(long, default_value_t = 500)]
         seeds: u64,
         /// The first seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
-        /// Begins no seed after so many minutes.
+        /// Stop starting new seeds after this many minutes.
         #[arg(long)]
         minutes: Option<f64>,
-        /// Virtual seconds of chaos in each seed; as many as is usual if it is not given.
+        /// Virtual seconds of fault injection per seed. The default depends on the simulation.
         #[arg(long)]
         chaos: Option<u64>,
-        /// Threads; as many as there are cores if it is not given.
+        /// Number of worker threads. Defaults to the number of CPU cores.
         #[arg(long)]
         threads: Option<usize>,
-        /// So many machines in each seed; as many as the seed says if it is not given.
+        /// Number of machines. By default, each seed picks its own.
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
         machines: Option<u8>,
-        /// A bug of the core to switch on.
+        /// Name of a mutant (a deliberate bug) to enable.
         #[arg(long)]
         mutant: Option<String>,
-        /// How the result is printed.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
-    /// Runs one seed again.
+    /// Replays a single seed.
     Replay {
-        /// The seed.
+        /// The seed to replay.
         seed: u64,
-        /// Ends after this event.
+        /// Stop after the event with this number.
         #[arg(long)]
         until: Option<u64>,
-        /// Prints every event.
+        /// Print every event.
         #[arg(long)]
         trace: bool,
-        /// Virtual seconds of chaos; as many as is usual if it is not given.
+        /// Virtual seconds of fault injection. The default depends on the simulation.
         #[arg(long)]
         chaos: Option<u64>,
-        /// So many machines in each seed; as many as the seed says if it is not given.
+        /// Number of machines. By default, the seed determines it.
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
         machines: Option<u8>,
-        /// A bug of the core to switch on.
+        /// Name of a mutant (a deliberate bug) to enable.
         #[arg(long)]
         mutant: Option<String>,
     },
-    /// Switches on one known bug of the core after the other and sees whether it is caught.
+    /// Enables each mutant (a deliberate bug) in turn and checks that some seed catches it.
     Mutants {
         /// The first seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
-        /// Seeds for each at most.
+        /// Maximum number of seeds per mutant.
         #[arg(long, default_value_t = 2000)]
         seeds: u64,
-        /// Only those whose names contain this.
+        /// Only test mutants whose name contains this string.
         #[arg(long, default_value = "")]
         only: String,
-        /// Begins with the mutant of this number, and with the first one again after the last.
+        /// Index of the first mutant to test. The list wraps around at the end.
         #[arg(long, default_value_t = 0)]
         first: usize,
-        /// So many of them; all if it is not given.
+        /// Number of mutants to test. Defaults to all.
         #[arg(long)]
         count: Option<usize>,
-        /// Threads; as many as there are cores if it is not given.
+        /// Number of worker threads. Defaults to the number of CPU cores.
         #[arg(long)]
         threads: Option<usize>,
-        /// How the result is printed.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
 }
 
-/// How results are printed.
+/// The output format for results.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
     Table,
@@ -95,7 +95,7 @@ pub(crate) enum Output {
 }
 
 impl Command {
-    /// Does it. Whether all went well.
+    /// Runs the command against simulation `S`. Returns true on success.
     pub(crate) fn execute<S: Simulation>(self) -> bool {
         match self {
             Command::Run { seeds, from, minutes, chaos, threads, machines, mutant, output } => {
@@ -126,7 +126,7 @@ fn settings<S: Simulation>(
 ) -> Settings {
     let mutant = mutant.map(|name| {
         let known = S::MUTANTS.iter().copied().flatten().find(|mutant| mutant.0 == name);
-        known.unwrap_or_else(|| panic!("no mutant is called {name}; `mutants` lists them")).0
+        known.unwrap_or_else(|| panic!("unknown mutant {name}; run `mutants` to list them")).0
     });
     let machines = machines.map(usize::from);
     let chaos = chaos.map_or(S::USUAL.chaos, |seconds| seconds * SECOND);
@@ -146,7 +146,7 @@ fn print_run(totals: &Totals, output: Output) -> bool {
     }
     let missing = totals.missing();
     if !missing.is_empty() {
-        eprintln!("never happened, and must: {missing:?}");
+        eprintln!("required coverage probes or counters were never hit: {missing:?}");
     }
     totals.violations.is_empty() && missing.is_empty() && totals.seeds > 0
 }
@@ -161,7 +161,7 @@ fn replay<S: Simulation>(seed: u64, settings: Settings) -> bool {
     );
     match run.violation {
         None => {
-            println!("every property held");
+            println!("no violations");
             true
         }
         Some((violation, event)) => {

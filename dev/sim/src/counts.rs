@@ -1,4 +1,4 @@
-//! What happened in a run, in numbers. One thread plays one run, and whoever sees something counts it here.
+//! Per-run event counters. Each run executes on a single thread, so the counters are thread-local.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -6,17 +6,17 @@ thread_local! {
     static COUNTS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Something has happened once more.
+/// Increments a counter by one.
 pub(crate) fn count(what: &'static str) {
     count_all(what, 1);
 }
 
-/// Something has happened so many times.
+/// Increments a counter by `times`.
 pub(crate) fn count_all(what: &'static str, times: u64) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(what).or_default() += times);
 }
 
-/// What was counted since the last call.
+/// Returns all counters and resets them.
 pub(crate) fn take() -> BTreeMap<&'static str, u64> {
     COUNTS.take()
 }

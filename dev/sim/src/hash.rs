@@ -1,6 +1,6 @@
-//! Small hashes: for traces and for comparing content. They notice differences; they withstand no enemy.
+//! Small non-cryptographic hash functions for traces and content comparison.
 
-/// Scatters neighbouring numbers (the finaliser of SplitMix64).
+/// Scrambles the bits of `value`, using the SplitMix64 finaliser.
 pub fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -8,7 +8,7 @@ pub fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// A number that stands for `bytes`.
+/// Returns a 64-bit hash of `bytes`.
 pub fn fingerprint(bytes: &[u8]) -> u64 {
     let mut hash = mix(bytes.len() as u64);
     let (words, rest) = bytes.as_chunks::<8>();

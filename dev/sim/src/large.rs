@@ -1,6 +1,9 @@
-//! A large cluster under a group of three schedulers: a hundred stores that only report, and 100,000 regions. The scheduler
-//! that leads is lost, and just then some regions lose a replica. The next one must hear of everything, have what is missing
-//! replaced, and find nothing more to do. What that costs is measured.
+//! A scheduler failover benchmark for large clusters, by default 100 stores and 100,000 regions.
+//!
+//! The scheduler group has three members, and the stores are stubs that only send heartbeats. The
+//! scheduler leader crashes, and some regions lose a replica at the same time. The new leader must
+//! learn about every region, replace the missing replicas and then go idle. The benchmark measures
+//! the memory, CPU time and virtual time that this takes.
 
 use std::{fs, time::Duration};
 
@@ -23,62 +26,64 @@ use crate::{
 
 const MEMBERS: u64 = 3;
 
-/// Replicas of a region.
+/// Number of replicas per region.
 const REPLICAS: u64 = 3;
 
-/// Regions that lose a replica with the leader: one of so many.
+/// One in this many regions loses a replica when the scheduler leader crashes.
 const WOUNDED: usize = 1_000;
 
-/// How often a store, and the leader of each region, report.
+/// Heartbeat intervals for stores and for region leaders.
 const STORE_EVERY: Time = 10 * SECOND;
 const REGIONS_EVERY: Time = 60 * SECOND;
 
-/// Within this time a new leader has everything in order.
+/// The time limit for each stage of a new leader's recovery.
 const BOUND: Time = 30 * SECOND;
 
-/// What a large cluster costs its schedulers, and how long it does without one.
+/// The results of the scheduler failover benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct Large {
-    /// Stores.
+    /// Number of stores.
     pub stores: u64,
-    /// Regions.
+    /// Number of regions.
     pub regions: u64,
-    /// Bytes of memory a region, in a scheduler that leads.
+    /// Memory used by the scheduler leader, in bytes per region.
     pub bytes: f64,
-    /// Processor time of all schedulers for a region and minute in which nothing happens, in microseconds.
+    /// CPU time used by all members during one idle minute, in microseconds per region.
     pub idle_micros: f64,
-    /// The same from the loss of the leader until everything is in order, for a region.
+    /// CPU time used by all members between the leader crash and convergence, in microseconds per
+    /// region.
     pub change_micros: f64,
-    /// Simulated seconds until another one leads.
+    /// Virtual seconds until a new leader is elected.
     pub leads_after: f64,
-    /// Simulated seconds until it has heard of every region.
+    /// Virtual seconds until the new leader has received a heartbeat from every region.
     pub knows_after: f64,
-    /// Simulated seconds until every region has its replicas again, nothing is under way, and all members are equal.
+    /// Virtual seconds until convergence: all regions are fully replicated, no operator is pending,
+    /// and all members have the same state.
     pub rests_after: f64,
 }
 
-/// A member of the group.
+/// A scheduler member.
 struct Member(SchedulerProcess<Member>);
 
-/// The stores, as far as they are told.
+/// A minimal model of the stores, which executes the scheduler's operator steps.
 #[derive(Default)]
 struct Stores {
     regions: Vec<RegionInfo>,
-    /// Regions that have changed: their leaders report at once.
+    /// Indexes of changed regions. Their leaders send a heartbeat immediately.
     changed: Vec<usize>,
-    /// The scheduler that leads.
+    /// The machine of the scheduler leader.
     leading: MachineId,
-    /// Somebody leads who has not heard of the stores.
+    /// Whether a new leader was elected that the stores have not contacted yet.
     is_new: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
-    /// A store finds a new leader.
+    /// A store connects to a new scheduler leader.
     Greet(u64),
-    /// A store says how it is.
+    /// A store sends a store heartbeat.
     Store(u64),
-    /// The next leaders of regions on a store report.
+    /// A store sends the next batch of region heartbeats.
     Regions(u64),
 }
 
@@ -90,7 +95,7 @@ impl Node for Member {
     type Action = Action;
 
     fn handle(&mut self, input: Input<Member>, context: &mut Context<'_, Member>) {
-        self.0.handle(input, context).expect("the disk works");
+        self.0.handle(input, context).expect("disk I/O should succeed");
     }
 }
 
@@ -113,14 +118,15 @@ impl Stores {
         let number = order.region.0 as usize - 1;
         let info = &mut self.regions[number];
         if info.region.epoch == order.epoch {
-            // What can't be done is ordered anew.
+            // If the step fails, the scheduler sends it again.
             let _ = testing::execute(info, &order.instruction, false);
             self.changed.push(number);
         }
     }
 }
 
-/// A region as its leader reports it. Every store has as many peers as the others, and leads as many.
+/// Builds a region as reported in its heartbeat. Peers and leaders are spread evenly across the
+/// stores.
 fn region(number: u64, stores: u64) -> RegionInfo {
     let key = |number: u64| number.to_be_bytes().to_vec();
     let start = if number == 0 { Vec::new() } else { key(number) };
@@ -139,10 +145,10 @@ fn region(number: u64, stores: u64) -> RegionInfo {
     RegionInfo { region, leader, term: 6, approximate_size: 96 << 20, ..RegionInfo::default() }
 }
 
-/// Measures in this process, which should have done nothing before.
+/// Runs the benchmark. Call it in a fresh process, or the memory figure will be inaccurate.
 ///
 /// # Panics
-/// The schedulers do not do what they must.
+/// Panics if the schedulers do not converge in time.
 pub fn measure(stores: u64, regions: u64) -> Large {
     let mut all: Vec<RegionInfo> = (0..regions).map(|number| region(number, stores)).collect();
     if let Some(last) = all.last_mut() {
@@ -154,10 +160,10 @@ pub fn measure(stores: u64, regions: u64) -> Large {
     let mut cluster = Cluster::new(&core, stores, all);
     drop(core);
 
-    cluster.run(BOUND, "a first leader has everything in order", Cluster::is_in_order);
+    cluster.run(BOUND, "initial convergence", Cluster::is_in_order);
     let begin = processor_time();
     let minute = cluster.world.now() + 60 * SECOND;
-    cluster.run(61 * SECOND, "time passes", |cluster| minute <= cluster.world.now());
+    cluster.run(61 * SECOND, "idle minute", |cluster| minute <= cluster.world.now());
     let idle = processor_time().saturating_sub(begin);
 
     let begin = processor_time();
@@ -169,11 +175,11 @@ pub fn measure(stores: u64, regions: u64) -> Large {
     }
     let seconds = |now: Time| (now - since) as f64 / SECOND as f64;
     let leads = |cluster: &Cluster| cluster.leader().is_some();
-    let leads_after = seconds(cluster.run(BOUND, "another scheduler leads", leads));
+    let leads_after = seconds(cluster.run(BOUND, "leader election", leads));
     cluster.start(lost);
     let knows_after =
-        seconds(cluster.run(BOUND, "the new leader hears of every region", Cluster::knows_all));
-    let rests_after = seconds(cluster.run(BOUND, "everything is in order", Cluster::is_in_order));
+        seconds(cluster.run(BOUND, "region heartbeats to the new leader", Cluster::knows_all));
+    let rests_after = seconds(cluster.run(BOUND, "convergence after failover", Cluster::is_in_order));
     let change = processor_time().saturating_sub(begin);
 
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / regions as f64;
@@ -190,18 +196,18 @@ pub fn measure(stores: u64, regions: u64) -> Large {
     }
 }
 
-/// A scheduler that has heard of everybody.
+/// Creates a scheduler that knows all stores and regions.
 fn found(stores: u64, regions: &[RegionInfo]) -> Scheduler {
     let mut core = Scheduler::new(ClusterId(7), ApiMode::V1);
     let store =
         |id| Store { id: StoreId(id), address: format!("store-{id}:20160"), ..Store::default() };
     let begun = core.bootstrap(store(1), Vec::new(), ApiMode::V1);
-    let _ = begun.expect("a new scheduler takes a cluster");
+    let _ = begun.expect("bootstrap should succeed");
     for id in 2..=stores {
-        let _ = core.put_store(store(id)).expect("a store registers");
+        let _ = core.put_store(store(id)).expect("store registration should succeed");
     }
     for info in regions {
-        let _ = core.region_heartbeat(info.clone()).expect("a leader reports");
+        let _ = core.region_heartbeat(info.clone()).expect("region heartbeat should succeed");
         drop(core.take_outbox());
     }
     core
@@ -210,7 +216,7 @@ fn found(stores: u64, regions: &[RegionInfo]) -> Scheduler {
 struct Cluster {
     world: World<Member>,
     stores: u64,
-    /// Which of its regions each store reports next.
+    /// For each store, the index of the next region to send a heartbeat for.
     next: Vec<usize>,
 }
 
@@ -245,10 +251,11 @@ impl Cluster {
         let settings = machine::settings(member, ScheduleConfig::default(), true, rng);
         let now = machine::now(self.world.monotonic(machine), self.world.wall(machine));
         let opened = SchedulerProcess::open(self.world.disk(machine), settings, now);
-        self.world.start(machine, Member(opened.expect("the disk works")), Input::Tick);
+        self.world.start(machine, Member(opened.expect("disk I/O should succeed")), Input::Tick);
     }
 
-    /// Lets time pass until something is so, and says when that was.
+    /// Runs the simulation until `condition` holds, and returns the time at which it did. Panics
+    /// after `bound`.
     fn run(&mut self, bound: Time, aim: &str, is_so: impl Fn(&Cluster) -> bool) -> Time {
         let end = self.world.now() + bound;
         let mut look = self.world.now();
@@ -259,7 +266,7 @@ impl Cluster {
                     return self.world.now();
                 }
             }
-            assert!(self.world.now() < end, "{aim}: not after {} s", bound / SECOND);
+            assert!(self.world.now() < end, "{aim} did not complete within {} s", bound / SECOND);
             if let Some(action) = self.world.step() {
                 self.act(action);
             }
@@ -303,7 +310,7 @@ impl Cluster {
         self.ask(move |core, now| drop(core.store_heartbeat(now, stats)));
     }
 
-    /// The leaders of so many regions report.
+    /// Sends heartbeats for the next `count` regions that `store` leads.
     fn report(&mut self, store: u64, count: usize) {
         let of_store = self.world.outside.regions.len().saturating_sub(store as usize);
         let of_store = of_store.div_ceil(self.stores as usize);
@@ -323,11 +330,11 @@ impl Cluster {
         }
     }
 
-    /// Asks the scheduler that leads, if one does.
+    /// Calls `call` on the scheduler leader. Returns `None` if there is no leader.
     fn ask<T>(&mut self, ask: impl FnOnce(&mut Scheduler, scheduler::Now) -> T) -> Option<T> {
         let leading = self.world.outside.leading;
         let asked = self.world.with(leading, |member, context| {
-            member.0.serves().then(|| member.0.act(context, ask).expect("the disk works"))
+            member.0.serves().then(|| member.0.act(context, ask).expect("disk I/O should succeed"))
         });
         asked.flatten()
     }
@@ -337,7 +344,7 @@ impl Cluster {
         member.0.serves().then(|| member.0.core())
     }
 
-    /// Whether the leader knows of every region how it is.
+    /// Returns true if the leader has up-to-date information about every region.
     fn knows_all(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let regions = &self.world.outside.regions;
@@ -350,7 +357,8 @@ impl Cluster {
         regions.iter().all(is_known)
     }
 
-    /// Whether nothing is missing or under way, and all members have one state.
+    /// Returns true if all regions are fully replicated, no operator is pending, and all members
+    /// have the same state.
     fn is_in_order(&self) -> bool {
         let is_whole = |info: &RegionInfo| {
             let voters = info.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
@@ -367,7 +375,7 @@ impl Cluster {
     }
 }
 
-/// What the kernel says that the process has in memory; 0 where it does not say.
+/// Returns the resident set size of this process, or 0 if it is unavailable.
 pub(crate) fn resident_bytes() -> u64 {
     let pages = fs::read_to_string("/proc/self/statm")
         .ok()
@@ -375,7 +383,7 @@ pub(crate) fn resident_bytes() -> u64 {
     pages.unwrap_or(0) * 4096
 }
 
-/// For how long this thread has had a processor; nothing where the kernel does not say.
+/// Returns the CPU time used by this thread, or zero if it is unavailable.
 fn processor_time() -> Duration {
     let nanoseconds = fs::read_to_string("/proc/thread-self/schedstat")
         .ok()

@@ -1,11 +1,14 @@
-//! The deterministic simulator: cores under every fault, from one seed.
+//! A deterministic simulator that runs the cores under injected faults, in the style of
+//! FoundationDB.
 //!
-//! A seed draws a world ([`swarm`]): machines with disks and clocks, a network, which faults strike and how often. Events
-//! happen in virtual time on one thread ([`world`]); a [`nemesis`] breaks things; what runs on the machines is the real
-//! code of the cores, with the I/O of the simulation around it ([`raft`]). [`checker`]s hear everything and say when a
-//! property does not hold. The same seed gives the same run, event for event: a red one is replayed and read.
+//! A seed determines the configuration of a run ([`swarm`]): the machines with their disks and
+//! clocks, the network, and which faults are injected how often. Events run on a single thread in
+//! virtual time ([`world`]), and a [`nemesis`] injects the faults. The machines run the real cores
+//! on simulated I/O ([`raft`]). The [`checker`]s observe the run and report property violations.
+//! The same seed always produces the same sequence of events, so a failing seed can be replayed and
+//! its trace inspected.
 //!
-//! docs/RELIABILITY.md says how to run it and what must hold.
+//! See docs/RELIABILITY.md for how to run the simulator and which properties it checks.
 #![forbid(unsafe_code)]
 
 pub mod bench_raft;

@@ -1,4 +1,4 @@
-//! The simulator's commands. `cargo run --release -p sim -- help` lists them.
+//! The simulator's command line. Run `cargo run --release -p sim -- help` to list the commands.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,7 @@ use sim::{
     store::Stores,
 };
 
-/// Runs the cores of the project under every fault, from one seed.
+/// Runs tinykv's cores in a deterministic simulation with fault injection.
 #[derive(Parser)]
 #[command(name = "sim")]
 struct Arguments {
@@ -27,48 +27,49 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// One Raft group: runs seeds, one again, or known bugs.
+    /// Simulates a single Raft group.
     #[command(flatten)]
     Raft(cli::Command),
-    /// Stores with regions: the same commands.
+    /// Simulates a cluster of stores with multiple regions.
     Store {
-        /// Which.
+        /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
     },
-    /// Clusters of which only the scheduler is real: the same commands.
+    /// Simulates a cluster with the real scheduler and modelled stores.
     Scheduler {
-        /// Which.
+        /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
     },
-    /// Measures the core against raft-rs 0.7.
+    /// Benchmarks the Raft core against raft-rs 0.7.
     BenchRaft {
-        /// Rounds, of which medians are taken.
+        /// Number of rounds. Results are medians over the rounds.
         #[arg(long, default_value_t = 7)]
         rounds: usize,
-        /// How the result is printed.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
-    /// Has a group of three schedulers lose its leader in a large cluster, and measures what that cluster costs them.
+    /// Measures the resource usage and failover time of a three-member scheduler group in a large
+    /// cluster.
     BenchSchedulers {
-        /// Stores, which only report.
+        /// Number of stores. The stores are stubs that only send heartbeats.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(3..=1_000))]
         stores: u64,
-        /// Regions; at least one a store.
+        /// Number of regions. There must be at least one per store.
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1_000..=10_000_000))]
         regions: u64,
-        /// How the result is printed.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
-    /// Measures idle groups in this process, for `bench-raft`.
+    /// Measures idle Raft groups in this process. Used internally by `bench-raft`.
     #[command(hide = true)]
     BenchIdle {
-        /// Whose.
+        /// The Raft implementation to measure.
         kind: Whose,
-        /// How many.
+        /// Number of Raft groups.
         groups: usize,
     },
 }
@@ -115,7 +116,8 @@ fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
     without_marks(&["bench-schedulers", "--stores", &stores, "--regions", &regions], output)
 }
 
-/// Measures without the marks: they are in no product. A build that has them builds one that has not.
+/// Rebuilds the simulator without the `marks` feature and runs `command` with it. Release binaries
+/// contain no coverage probes, so benchmarks must not include their overhead.
 #[cfg(feature = "marks")]
 fn without_marks(command: &[&str], output: Output) -> bool {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
@@ -128,19 +130,19 @@ fn without_marks(command: &[&str], output: Output) -> bool {
     match status {
         Ok(status) => status.success(),
         Err(error) => {
-            eprintln!("cargo does not start, which is to build sim without marks: {error}");
+            eprintln!("cannot run cargo to rebuild sim without the `marks` feature: {error}");
             false
         }
     }
 }
 
-/// Measures.
+/// Runs the Raft benchmark and prints the results.
 #[cfg(not(feature = "marks"))]
 fn bench_raft(rounds: usize, output: Output) -> bool {
     let result =
         sim::bench_raft::compare(rounds, |kind, groups| match idle_in_child(kind, groups) {
             Ok(result) => result,
-            Err(error) => panic!("the measurement of idle groups failed: {error}"),
+            Err(error) => panic!("idle group benchmark failed: {error}"),
         });
     match output {
         Output::Json => println!("{:#}", serde_json::json!(result)),
@@ -150,7 +152,7 @@ fn bench_raft(rounds: usize, output: Output) -> bool {
                 "variant",
                 "batch",
                 "proposals/s",
-                "messages each",
+                "messages/proposal",
             ]);
             for speed in &result.proposals_per_second {
                 table.add_row([
@@ -161,13 +163,12 @@ fn bench_raft(rounds: usize, output: Output) -> bool {
                 ]);
             }
             println!("{table}\n");
-            println!("batch 1, to raft-rs with batch_append:  {:.2}", result.batch1_ratio);
-            println!("batch 64, to raft-rs by default:        {:.2}", result.batch64_ratio);
-            println!("batch 64, to raft-rs with batch_append: {:.2}", result.batch64_append_ratio);
+            println!("batch 1, relative to raft-rs with batch_append:  {:.2}", result.batch1_ratio);
+            println!("batch 64, relative to default raft-rs:           {:.2}", result.batch64_ratio);
+            println!("batch 64, relative to raft-rs with batch_append: {:.2}", result.batch64_append_ratio);
             for idle in &result.idle {
                 println!(
-                    "{} idle groups: {:.0} ns a group and tick (raft-rs {:.0}, ratio {:.2}), {:.0} bytes a \
-                     peer (raft-rs {:.0})",
+                    "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), {:.0} bytes per peer (raft-rs {:.0})",
                     idle.groups,
                     idle.ours.nanoseconds,
                     idle.theirs.nanoseconds,
@@ -181,26 +182,27 @@ fn bench_raft(rounds: usize, output: Output) -> bool {
     true
 }
 
-/// Measures.
+/// Runs the scheduler benchmark and prints the results.
 #[cfg(not(feature = "marks"))]
 fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
     let found = sim::large::measure(stores, regions);
     match output {
         Output::Json => println!("{:#}", serde_json::json!(found)),
         Output::Table => {
-            println!("{stores} stores, {regions} regions, 3 schedulers, whose leader is lost");
-            println!("memory of the one that leads:        {:.0} bytes a region", found.bytes);
-            println!("processor time of all, a minute:     {:.1} us a region", found.idle_micros);
-            println!("from the loss until all is in order: {:.1} us a region", found.change_micros);
-            println!("another one leads after:             {:.1} s", found.leads_after);
-            println!("it has heard of every region after:  {:.1} s", found.knows_after);
-            println!("nothing is left to be done after:    {:.1} s", found.rests_after);
+            println!("scheduler failover with {stores} stores, {regions} regions and 3 members");
+            println!("leader memory:                     {:.0} bytes per region", found.bytes);
+            println!("idle CPU per minute, all members:  {:.1} us per region", found.idle_micros);
+            println!("CPU from crash to convergence:     {:.1} us per region", found.change_micros);
+            println!("new leader elected after:          {:.1} s", found.leads_after);
+            println!("all regions reported after:        {:.1} s", found.knows_after);
+            println!("cluster converged after:           {:.1} s", found.rests_after);
         }
     }
     true
 }
 
-/// In a process of its own, whose memory is nothing but the groups'.
+/// Runs the idle benchmark in a child process, so that its memory usage reflects only the Raft
+/// groups.
 #[cfg(not(feature = "marks"))]
 fn idle_in_child(
     kind: Kind,

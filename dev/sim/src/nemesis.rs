@@ -1,8 +1,8 @@
-//! Faults that strike from time to time, and their ends.
+//! The nemesis injects faults at random intervals and later heals them.
 //!
-//! The nemesis knows machines, links, disks and clocks. Of what runs on them it is told in a [`View`]: who leads, whose disk
-//! may be lost. The rule of the *atlas* stands there: no fault destroys more copies than a group promises to survive, so that
-//! every loss is a bug.
+//! It only knows about machines, links, disks and clocks. A [`View`] tells it about the processes:
+//! which machines host leaders, and which disks may be wiped. The view ensures that no fault
+//! destroys more replicas than a group is designed to tolerate, so any data loss is a bug.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -15,64 +15,66 @@ use crate::{
     world::{Disk, MachineId, Node, Rest, Side, Time, World, network::exponential},
 };
 
-/// Microseconds in which what is on its way to a machine that dozes still arrives.
+/// How long in-flight messages can still reach a paused leader, in microseconds.
 const DOZE_HEARS: u64 = 4_000;
-/// Microseconds that a machine is off if all that matters is what it forgets.
+/// Downtime in microseconds for a restart whose only purpose is to clear in-memory state.
 const BLINK: u64 = 20;
 
-/// The kinds of faults that strike from time to time. (Loss, duplication and the like are in the network's options.)
+/// The kinds of faults that the nemesis injects. Message loss, duplication and reordering are
+/// configured in the network options instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
-    /// The power of one machine goes.
+    /// One machine loses power.
     Crash,
-    /// It goes at one of the next operations of the disk.
+    /// One machine loses power during one of its next disk operations.
     CutPower,
-    /// A process is killed; what it wrote is there.
+    /// A process is killed. Its writes survive, even without fsync.
     Kill,
-    /// The power of several machines goes at once, or of all.
+    /// Several or all machines lose power at once.
     PowerLoss,
-    /// A process is killed as soon as it is started, several times.
+    /// A machine crashes several times, each time shortly after it restarts.
     CrashLoop,
-    /// A machine is off for so long that others give it up.
+    /// A machine stays down long enough to be considered dead.
     Death,
-    /// The power of a scheduler's machine goes: of the one that leads, if one does.
+    /// A scheduler machine loses power. The leader is preferred.
     CrashScheduler,
-    /// The disk of a scheduler that is alone is copied, or an old copy of it put in its place.
+    /// The disk of a single-member scheduler is copied, or is rolled back to an earlier copy.
     OldDisk,
-    /// Somebody copies the disk of a machine that runs, and starts the copy elsewhere.
+    /// The disk of a running machine is cloned, and the clone is started on another machine.
     Copy,
-    /// The network falls into parts, or lets through one direction only.
+    /// The network is partitioned, possibly in one direction only.
     Partition,
-    /// A machine that leads is cut off, in one direction or in both.
+    /// A leader is isolated in one or both directions.
     IsolateLeader,
-    /// A machine that was just elected is cut off or loses its power. (What matters is its first entry.)
+    /// A newly elected leader is isolated or loses power. This targets the first entry of its term.
     NewLeader,
-    /// One link holds everything back, or those to one machine.
+    /// One link, or the links into one machine, delay all messages for a while.
     Clog,
-    /// A process stands still, or one thread of it, and gets everything at once afterwards.
+    /// A process or one of its threads is paused. It receives all queued input when it resumes.
     Freeze,
-    /// A machine that leads falls asleep when an answer is on its way to it, and hears nothing more: it wakes up with the
-    /// answers of before and does not know what has happened since.
+    /// A leader is paused while a response is in flight to it, and its inbound links are then cut.
+    /// It resumes with stale responses and does not know what happened in the meantime.
     Doze,
-    /// A machine's date jumps.
+    /// A machine's wall clock jumps.
     WallJump,
-    /// A disk stands still.
+    /// A disk stalls.
     Stall,
-    /// An applier stands still.
+    /// An applier stalls.
     StallApplier,
-    /// A sync fails.
+    /// An fsync fails.
     SyncError,
-    /// A disk is full.
+    /// A disk runs out of space.
     FullDisk,
-    /// A machine loses its disk, and comes back as somebody else.
+    /// A machine loses its disk and restarts with a new identity.
     Wipe,
-    /// One machine does not hear the leader. When it has lost patience, the leader is cut off and all others restart,
-    /// so that nobody remembers that the leader was alive. (What matters is what they promised it.)
+    /// One machine stops receiving the leader's messages. When it campaigns, the leader is isolated
+    /// and all other machines restart, so that they forget that the leader was alive. This tests
+    /// that they still honour the leader's lease.
     Usurp,
 }
 
 impl FaultKind {
-    /// What its strikes are called in reports.
+    /// Returns the name of the counter for this fault.
     fn plural(self) -> &'static str {
         match self {
             FaultKind::Crash => "crashes",
@@ -100,92 +102,92 @@ impl FaultKind {
         }
     }
 
-    /// Whether it destroys a copy.
+    /// Returns true if the fault destroys a replica.
     pub fn destroys(self) -> bool {
         matches!(self, FaultKind::Wipe)
     }
 }
 
-/// What the nemesis has planned.
+/// An action that the nemesis has scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plan {
-    /// A fault of this kind strikes, and the next of its kind is planned.
+    /// Injects a fault of this kind and schedules the next one.
     Strike(FaultKind),
-    /// A machine that leads is cut off on this side, or loses its power.
+    /// Isolates a leader in the given direction, or cuts its power.
     Depose(MachineId, Side),
-    /// A machine that dozes hears nothing more.
+    /// Cuts the inbound links of a paused leader.
     Deafen(MachineId),
-    /// The network is whole again.
+    /// Heals all partitions and clogs.
     Join,
-    /// A machine that was cut off is so no more.
+    /// Reconnects an isolated machine.
     Rejoin(MachineId),
-    /// A disk has room again.
+    /// Removes the space limit from a full disk.
     Room(MachineId),
-    /// The power of a machine goes again.
+    /// Crashes a machine again, as part of a crash loop.
     Crash(MachineId),
-    /// A machine is switched on again; its owner does it.
+    /// Restarts a machine. The scenario handles this action.
     Boot(MachineId),
 }
 
-/// What the nemesis waits for, to strike at that moment.
+/// A fault that is armed and fires when a specific event occurs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ambush {
-    /// A machine that was just elected is cut off, or loses its power, as soon as it knows something to be committed.
+    /// Isolates or crashes a new leader as soon as it commits an entry.
     FirstCommit(MachineId),
-    /// A machine that leads dozes off when an answer is on its way to it.
+    /// Pauses a leader while a response is in flight to it.
     Answer(MachineId),
-    /// As soon as the second campaigns, the first, which leads, is cut off and all others restart.
+    /// When the second machine campaigns, isolates the first (the leader) and restarts all others.
     Campaign(MachineId, MachineId),
 }
 
-/// What machines do, as far as the nemesis waits for it.
+/// An event on a machine that may fire an armed fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// It knows something to be committed.
+    /// The machine has committed an entry.
     Commits(MachineId),
-    /// Its question whether it still leads was answered; the answer is on its way.
+    /// A response that confirms the machine's leadership is in flight to it.
     IsAnswered(MachineId),
-    /// It wants to lead.
+    /// The machine has started a campaign.
     Campaigns(MachineId),
 }
 
-/// What the nemesis is told of those that run on the machines.
+/// What the nemesis needs to know about the processes on the machines.
 pub struct View {
-    /// Machines that lead somebody.
+    /// Machines that host a leader.
     pub leaders: Vec<MachineId>,
-    /// Machines whose disks may be lost now: everybody survives that.
+    /// Machines whose disk can currently be wiped without losing data.
     pub spare: Vec<MachineId>,
-    /// The machines of the schedulers. The place of one that is alone nobody takes.
+    /// The scheduler machines. A single-member scheduler cannot be replaced.
     pub schedulers: Range<MachineId>,
 }
 
-/// What an owner has to do after a strike.
+/// Follow-up work that the scenario must do after a fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blow {
-    /// Nothing.
+    /// No follow-up is needed.
     Nothing,
-    /// The machine's disk is gone: what ran there comes back as somebody new.
+    /// The machine's disk was wiped. Its process must restart with a new identity.
     DiskLost(MachineId),
-    /// The machine's applier stands still for so long.
+    /// Stall the machine's applier for the given duration.
     ApplierStalls(MachineId, Time),
-    /// Nothing runs on the machine, and its disk is to be copied, or replaced by an old copy.
+    /// The machine is down. Copy its disk, or roll the disk back to an earlier copy.
     GoesBack(MachineId),
-    /// The machine's disk is to be copied.
+    /// Clone the machine's disk.
     Copied(MachineId),
 }
 
-/// How long those who run on machines wait for each other, in microseconds.
+/// Timeouts of the system under test, in microseconds. The nemesis scales its faults to them.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
-    /// Until a leader that is silent is given up.
+    /// Time after which an unresponsive leader is replaced.
     pub leader: Time,
-    /// Until a machine that is silent is given up.
+    /// Time after which an unresponsive machine is considered dead.
     pub machine: Time,
-    /// By how much the date may jump without doing harm.
+    /// The largest wall clock jump that the system tolerates.
     pub date: Time,
 }
 
-/// Strikes while it is active.
+/// Injects faults while it is active.
 #[derive(Debug)]
 pub struct Nemesis {
     rng: Rng,
@@ -198,7 +200,8 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// The nemesis of a swarm. It begins with [`begin`](Nemesis::begin).
+    /// Creates an inactive nemesis for the faults in `swarm`. Call [`begin`](Nemesis::begin) to
+    /// start it.
     pub fn new(swarm: &Swarm, patience: Patience, rng: Rng) -> Nemesis {
         Nemesis {
             rng,
@@ -211,7 +214,7 @@ impl Nemesis {
         }
     }
 
-    /// Plans the first strikes.
+    /// Activates the nemesis and schedules the first fault of each kind.
     pub fn begin<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>) {
         self.active = true;
         let kinds: Vec<FaultKind> = self.every.keys().copied().collect();
@@ -220,21 +223,22 @@ impl Nemesis {
         }
     }
 
-    /// A machine was elected. Perhaps it does not enjoy it for long.
+    /// Notifies the nemesis that `machine` was elected leader. The nemesis may depose it right
+    /// away.
     pub fn elected<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
     ) {
-        // The mean time between strikes serves as odds here: up to 0.5 s is certain, 3 s is one in six.
+        // The fault's mean interval is reused as a probability: 1 for up to 0.5 s, and 1/6 for 3 s.
         let Some(every) = self.every.get(&FaultKind::NewLeader).filter(|_| self.active) else {
             return;
         };
         if self.rng.chance(0.5 * SECOND as f64 / *every as f64) {
             let delay = match self.rng.range(0..3) {
-                // Nobody hears of its first entry.
+                // Depose the leader before its first entry is replicated.
                 0 => 1,
-                // Nobody hears that something is committed.
+                // Depose the leader before the followers learn of its first commit.
                 1 => {
                     self.ambush = Some(Ambush::FirstCommit(machine));
                     return;
@@ -245,7 +249,7 @@ impl Nemesis {
         }
     }
 
-    /// A machine does something that may have been waited for.
+    /// Fires the armed fault if it is waiting for `event`.
     pub fn notice<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, moment: Moment) {
         let Some(ambush) = self.ambush.filter(|_| self.active) else { return };
         match (ambush, moment) {
@@ -274,7 +278,8 @@ impl Nemesis {
         self.ambush = None;
     }
 
-    /// A leader is asked to hand over. Perhaps it does not hear what comes of it.
+    /// Notifies the nemesis of a leader transfer. The nemesis may cut the old leader's inbound
+    /// links so that it misses the outcome.
     pub fn hands_over<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
@@ -286,7 +291,7 @@ impl Nemesis {
         }
     }
 
-    /// No more strikes; what was broken is repaired, save for machines that are off.
+    /// Stops injecting faults and heals all active ones. Machines that are down stay down.
     pub fn end<N: Node>(&mut self, world: &mut World<N>, swarm: &Swarm) {
         self.active = false;
         world.network.heal();
@@ -300,13 +305,13 @@ impl Nemesis {
         }
     }
 
-    /// Whether clients should write nothing now: a machine is to be elected that hears nothing of the leader, and who
-    /// misses entries is not.
+    /// Returns true if clients should pause writes. [`FaultKind::ForceElection`] needs this,
+    /// because its candidate receives no entries from the leader and cannot win with a stale log.
     pub fn is_calm(&self, now: u64) -> bool {
         now < self.calm_until
     }
 
-    /// Does what was planned. [`Plan::Boot`] is the owner's.
+    /// Performs a scheduled action. The scenario must handle [`Plan::Boot`] itself.
     pub fn act<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
@@ -324,7 +329,8 @@ impl Nemesis {
                 return self.strike(world, view, kind);
             }
             Plan::Depose(machine, side) if self.active && world.process(machine).is_some() => {
-                // Back soon after it was given up: what it has kept to itself meets what the others have done since.
+                // Bring the old leader back soon after it is replaced, so that its unreplicated
+                // entries conflict with the new leader's.
                 let lasts = log_uniform(&mut self.rng, 1.0, 8.0) * self.patience.leader as f64;
                 let lasts = lasts as u64 + 1;
                 if side == Side::Both && self.rng.chance(0.5) {
@@ -342,7 +348,7 @@ impl Nemesis {
             Plan::Crash(machine) if self.active && world.process(machine).is_some() => {
                 world.crash(machine);
             }
-            // Later the owner alone decides who reaches whom.
+            // Once the nemesis is inactive, only the scenario changes connectivity.
             Plan::Strike(_)
             | Plan::Rejoin(_)
             | Plan::Deafen(_)
@@ -358,7 +364,7 @@ impl Nemesis {
         world.schedule(delay, Plan::Strike(kind).into());
     }
 
-    /// How long this fault lasts.
+    /// Picks a random fault duration.
     fn lasts(&mut self) -> u64 {
         let mean = self.duration as f64;
         log_uniform(&mut self.rng, mean * 0.1, mean * 3.0) as u64 + 1
@@ -373,7 +379,7 @@ impl Nemesis {
         let machines = world.len();
         let drawn = index(&mut self.rng, machines);
         let leader = (!view.leaders.is_empty()).then(|| *pick(&mut self.rng, &view.leaders));
-        // Leaders are the interesting ones.
+        // Faults on leaders are more likely to expose bugs.
         let machine = leader.filter(|_| self.rng.chance(0.5)).unwrap_or(drawn);
         let lasts = self.lasts();
         let runs = world.process(machine).is_some();
@@ -397,7 +403,7 @@ impl Nemesis {
             FaultKind::Copy if view.schedulers.contains(&machine) => return blow,
             FaultKind::Death if view.schedulers == (machine..machine + 1) => return blow,
             FaultKind::OldDisk if 1 < view.schedulers.len() => return blow,
-            // Done when somebody is elected.
+            // This fault is injected by `elected`.
             FaultKind::NewLeader => return blow,
             FaultKind::Crash => switch_off(world, machine, lasts),
             FaultKind::CutPower => {
@@ -412,7 +418,7 @@ impl Nemesis {
                 let share = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
                 for machine in 0..machines {
                     if world.process(machine).is_some() && self.rng.chance(share) {
-                        // Machines come back one by one, or nearly together.
+                        // Restart the machines either spread out or almost simultaneously.
                         let later = if self.rng.chance(0.5) { lasts } else { lasts / 50 + 1 };
                         let delay = self.rng.range(0..=later);
                         switch_off(world, machine, delay);
@@ -463,7 +469,8 @@ impl Nemesis {
                     let other = index(&mut self.rng, machines);
                     world.network.clog(machine, other, until);
                 } else {
-                    // Answers come late, all at once: to a leader, mostly.
+                    // Delay the messages into one machine, usually a leader, so that they arrive in
+                    // a burst.
                     let to = leader.filter(|_| self.rng.chance(0.8)).unwrap_or(machine);
                     let share = if self.rng.chance(0.5) { 1.0 } else { 0.6 };
                     for from in 0..machines {
@@ -474,7 +481,7 @@ impl Nemesis {
                 }
             }
             FaultKind::Freeze => {
-                // Just long enough for others to give it up, or for as long as anything.
+                // Pause for about one leader timeout, or for the usual fault duration.
                 let lasts = match self.rng.chance(0.5) {
                     true => self.rng.range(self.patience.leader / 2..2 * self.patience.leader),
                     false => lasts,
@@ -522,11 +529,13 @@ impl Nemesis {
     }
 
     fn doze<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, machine: MachineId) {
-        // Long enough for others to give it up, short enough for it not to give itself up.
+        // Pause long enough for the followers to replace the leader, but not so long that it steps
+        // down by itself.
         let patience = self.patience.leader;
         let lasts = patience + self.rng.range(patience / 10..=patience);
         world.freeze(machine, lasts, Rest::Whole);
-        // What is on its way arrives; what others say later does not, until a while after it woke up.
+        // Messages in flight still arrive. Later messages are dropped until some time after the
+        // leader resumes.
         world.schedule(DOZE_HEARS, Plan::Deafen(machine).into());
         count(FaultKind::Doze.plural());
     }
@@ -534,17 +543,17 @@ impl Nemesis {
     fn partition<N: Node>(&mut self, world: &mut World<N>, machine: MachineId) {
         let machines = world.len();
         match self.rng.range(0..5) {
-            // One link, one direction.
+            // Cut one link in one direction.
             0 => {
                 let other = (machine + 1 + index(&mut self.rng, machines - 1)) % machines;
                 world.network.set_blocked(machine, other, true);
             }
-            // One machine.
+            // Isolate one machine.
             1 => {
                 let side = *pick(&mut self.rng, &[Side::Both, Side::In, Side::Out]);
                 world.network.set_isolated(machine, side, true);
             }
-            // A ring: everybody reaches its neighbours only.
+            // Form a ring in which each machine only reaches its neighbours.
             2 => {
                 for from in 0..machines {
                     for to in 0..machines {
@@ -554,7 +563,7 @@ impl Nemesis {
                     }
                 }
             }
-            // Two parts, cut in both directions or in one.
+            // Split the machines into two groups, cut in one or both directions.
             _ => {
                 let mut order: Vec<MachineId> = (0..machines).collect();
                 shuffle(&mut self.rng, &mut order);

@@ -1,19 +1,20 @@
-//! Panics of the code under test, as text: an assertion that fails in a simulated node is a finding, not a crash of
-//! the simulator.
+//! Captures panics in the code under test as strings. A failed assertion in a simulated node is
+//! reported as a violation instead of crashing the simulator.
 
 use std::{cell::RefCell, panic, sync::Once, thread};
 
 thread_local! {
-    /// `Some` while panics of this thread are caught: the last one's words.
+    /// The last panic message. It is `Some` only while this thread is capturing panics.
     static CAUGHT: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 static HOOK: Once = Once::new();
 
-/// Calls `body`, which catches panics, and gives the words of one instead of printing them.
+/// Calls `body` and captures panic messages instead of printing them. `body` must catch the unwind
+/// itself.
 ///
 /// # Errors
-/// It panicked.
+/// Returns the panic message if `body` caught a panic.
 pub fn catch<T>(body: impl FnOnce() -> thread::Result<T>) -> Result<T, String> {
     HOOK.call_once(|| {
         let usual = panic::take_hook();

@@ -1,4 +1,4 @@
-//! What many seeds came to, as a table for people and as JSON for programs.
+//! Aggregates the results of many seeds and formats them as a table or as JSON.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,39 +13,39 @@ use crate::{
 /// A seed that failed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Red {
-    /// The seed.
+    /// The failing seed.
     pub seed: u64,
-    /// The number of the event at which it was noticed.
+    /// The number of the event at which the violation was detected.
     pub event: u64,
-    /// What did not hold.
+    /// The violated property.
     pub property: String,
-    /// What happened.
+    /// A description of the violation.
     pub details: String,
-    /// The command that shows it again.
+    /// The command that reproduces the failure.
     pub replay: String,
 }
 
-/// Sums over seeds.
+/// Results aggregated over many seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
     /// The first seed.
     pub from: u64,
-    /// Seeds that were run.
+    /// Number of seeds that were run.
     pub seeds: u64,
-    /// Those that failed.
+    /// The seeds that failed.
     pub violations: Vec<Red>,
-    /// The time that threads spent, together.
+    /// Total busy time across all threads.
     busy: Duration,
-    /// The time that passed.
+    /// Elapsed wall-clock time.
     passed: Duration,
-    /// A hash over all seeds' hashes, whatever their order.
+    /// An order-independent combination of the trace hashes of all seeds.
     hash: u64,
     counts: BTreeMap<&'static str, u64>,
     marks: BTreeMap<&'static str, u64>,
     required: &'static [Required],
 }
 
-/// For programs.
+/// The JSON form of the report.
 #[derive(Debug, Serialize)]
 struct Json<'a> {
     from: u64,
@@ -63,12 +63,13 @@ struct Json<'a> {
 }
 
 impl Totals {
-    /// Sums from nothing.
+    /// Creates empty totals for a batch of seeds that starts at `from`.
     pub fn new(from: u64, required: &'static [Required]) -> Totals {
         Totals { from, required, ..Totals::default() }
     }
 
-    /// Adds what became of a seed that took `busy`; `replay` is the command that shows it again.
+    /// Adds the result of one seed. `busy` is the time it took, and `replay` is the command that
+    /// reproduces it.
     pub fn add(&mut self, run: Run, replay: String, busy: Duration) {
         self.seeds += 1;
         self.busy += busy;
@@ -87,13 +88,14 @@ impl Totals {
         add_counts(&mut self.marks, run.marks);
     }
 
-    /// The run is over after `passed`.
+    /// Records the elapsed time once all seeds have finished.
     pub fn ended(mut self, passed: Duration) -> Totals {
         self.passed = passed;
         self
     }
 
-    /// What must have happened in so many seeds and has not.
+    /// Returns the coverage probes and counters that are required for this number of seeds but were
+    /// never hit.
     pub fn missing(&self) -> Vec<&'static str> {
         let due = self.required.iter().filter(|required| required.from_seeds <= self.seeds);
         let missing = |required: &Required| {
@@ -104,17 +106,17 @@ impl Totals {
         due.flat_map(missing).collect()
     }
 
-    /// Virtual hours.
+    /// Returns the total virtual time in hours.
     pub fn virtual_hours(&self) -> f64 {
         self.counts.get("virtual_microseconds").copied().unwrap_or(0) as f64 / 3.6e9
     }
 
-    /// How much faster than the world one core was.
+    /// Returns the ratio of virtual time to real time, per CPU core.
     pub fn real_time_factor(&self) -> f64 {
         self.virtual_hours() * 3600.0 / self.busy.as_secs_f64().max(1e-9)
     }
 
-    /// For programs.
+    /// Formats the report as JSON.
     pub fn json(&self) -> String {
         let json = Json {
             from: self.from,
@@ -129,18 +131,18 @@ impl Totals {
             sometimes: &self.marks,
             sometimes_missing: self.missing(),
         };
-        serde_json::to_string_pretty(&json).expect("names and numbers become JSON")
+        serde_json::to_string_pretty(&json).expect("report should serialize to JSON")
     }
 
-    /// For people.
+    /// Formats the report as human-readable tables.
     pub fn table(&self) -> String {
         let mut table = Table::new();
-        table.load_style(presets::ASCII_MARKDOWN).set_header(["what", "count"]);
+        table.load_style(presets::ASCII_MARKDOWN).set_header(["metric", "count"]);
         table.add_row(["seeds".into(), format!("{} from {}", self.seeds, self.from)]);
         table.add_row(["violations".into(), self.violations.len().to_string()]);
         table.add_row(["virtual hours".into(), format!("{:.2}", self.virtual_hours())]);
         table.add_row(["seconds".into(), format!("{:.1}", self.passed.as_secs_f64())]);
-        let factor = format!("{:.0} times real time a core", self.real_time_factor());
+        let factor = format!("{:.0}x real time per core", self.real_time_factor());
         table.add_row(["speed".into(), factor]);
         for (name, count) in &self.counts {
             if *name != "virtual_microseconds" {
@@ -148,7 +150,7 @@ impl Totals {
             }
         }
         let mut text = table.to_string();
-        text.push_str("\n\nRare events:\n");
+        text.push_str("\n\nCoverage probes:\n");
         let mut table = Table::new();
         table.load_style(presets::ASCII_MARKDOWN).set_header(["sometimes", "count"]);
         for (name, count) in &self.marks {

@@ -1,17 +1,18 @@
-//! What a run over many seeds must have seen. A simulator that never gets there proves nothing about there.
+//! Coverage requirements for a batch of seeds. A passing simulation says nothing about code paths
+//! that it never reached.
 
-/// What a run over so many seeds must have seen.
+/// Coverage that a sufficiently large batch of seeds must achieve.
 #[derive(Clone, Copy, Debug)]
 pub struct Required {
-    /// With fewer seeds nothing of this is required.
+    /// The minimum number of seeds for which this requirement applies.
     pub from_seeds: u64,
-    /// Names of rare events that must have happened.
+    /// Coverage probes that must be hit.
     pub marks: &'static [&'static str],
-    /// Names of counters that must not be 0.
+    /// Counters that must be non-zero.
     pub counts: &'static [&'static str],
 }
 
-/// Rare events of Raft groups, by their names in the code's `sometimes!`.
+/// Coverage probes that the Raft simulation must hit, named as in their `sometimes!` calls.
 pub const REQUIRED: &[&str] = &[
     "raft: a conflict is truncated",
     "raft: a follower gets a snapshot",
@@ -39,7 +40,8 @@ pub const REQUIRED: &[&str] = &[
     "raft: several Readies are under way",
 ];
 
-/// Counters that must not be 0: each kind of fault, and what must come of it.
+/// Counters that must be non-zero in the Raft simulation: one per fault kind, plus the effects that
+/// the faults should cause.
 pub const REQUIRED_COUNTS: &[&str] = &[
     "clock_jumps",
     "clogs",

@@ -1,25 +1,26 @@
-//! Where the simulator's random numbers come from: one root seed, one stream a concern.
+//! Random number streams, all derived from one root seed.
 //!
-//! A stream is named ("network", "disk 3"), and its seed follows from the root seed and the name alone. So a change
-//! that draws one more number in one stream leaves all other streams as they were, and a seed keeps most of its
-//! meaning while the code changes. The generator is `runtime::Rng`, the one the product uses: small, fast, and with
-//! cheap streams; nothing here needs numbers that an adversary cannot guess.
+//! Each stream has a name (such as "network" or "disk 3"), and its seed depends only on the root
+//! seed and that name. A code change that consumes an extra number from one stream therefore leaves
+//! the other streams intact, and a seed keeps producing a similar run as the code evolves. The
+//! generator is the product's own `runtime::Rng`, which is small, fast and cheap to create. Nothing
+//! here needs cryptographic randomness.
 
 use runtime::Rng;
 
 use crate::hash::mix;
 
-/// The root of all streams of one run.
+/// The root seed from which all random streams of a run are derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(pub u64);
 
 impl Seed {
-    /// The stream `name`.
+    /// Returns the stream called `name`.
     pub fn stream(self, name: &str) -> Rng {
         self.numbered(name, 0)
     }
 
-    /// The stream `name` of the thing with number `number`, a machine say.
+    /// Returns instance `number` of the stream called `name`, for example one per machine.
     pub fn numbered(self, name: &str, number: u64) -> Rng {
         let mut hash = mix(self.0 ^ 0x9e37_79b9_7f4a_7c15);
         for byte in name.bytes() {
@@ -29,23 +30,23 @@ impl Seed {
     }
 }
 
-/// A number between `low` and `high`, every order of magnitude as likely as another: most runs get mild faults, a few
-/// get fierce ones. `0 < low <= high`.
+/// Samples a log-uniform value between `low` and `high`, where `0 < low <= high`. All orders of
+/// magnitude are equally likely, so most runs get mild faults and a few get severe ones.
 pub fn log_uniform(rng: &mut Rng, low: f64, high: f64) -> f64 {
     (low.ln() + rng.f64() * (high.ln() - low.ln())).exp()
 }
 
-/// One of `items`, which must not be empty.
+/// Picks a random element of `items`, which must not be empty.
 pub fn pick<'a, T>(rng: &mut Rng, items: &'a [T]) -> &'a T {
     &items[index(rng, items.len())]
 }
 
-/// An index below `len`, which must not be 0.
+/// Returns a random index below `len`, which must not be 0.
 pub fn index(rng: &mut Rng, len: usize) -> usize {
     rng.range(0..len as u64) as usize
 }
 
-/// Puts `items` in a random order.
+/// Shuffles `items` in place.
 pub fn shuffle<T>(rng: &mut Rng, items: &mut [T]) {
     for last in (1..items.len()).rev() {
         items.swap(last, index(rng, last + 1));

@@ -1,7 +1,7 @@
-//! One seed, from the first event to the verdict; and many seeds, on all cores: each on one thread, a thread taking the next
-//! one when it is done with one.
+//! Runs a single seed to completion, or many seeds in parallel. Each seed runs on one thread, and
+//! each worker thread takes the next seed when it finishes one.
 //!
-//! A panic of the code under test is a violation like any other.
+//! A panic in the code under test is reported as a violation.
 
 use std::{
     collections::BTreeMap,
@@ -29,91 +29,93 @@ use crate::{
     world::{Node, Time, TraceText, World},
 };
 
-/// How a seed is run.
+/// Settings for running a seed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
-    /// Microseconds of chaos.
+    /// Duration of the fault injection (chaos) phase, in virtual microseconds.
     pub chaos: u64,
-    /// Whether a trace is printed.
+    /// Whether to print a trace.
     pub text: TraceText,
-    /// Ends the run after this event, without a verdict about the end.
+    /// Stops the run after this event and skips the final checks.
     pub until: Option<u64>,
-    /// The bug of the code under test that is switched on.
+    /// The mutant to enable in the code under test.
     pub mutant: Option<&'static str>,
-    /// So many machines, instead of what the seed says.
+    /// Overrides the number of machines that the seed picks.
     pub machines: Option<usize>,
 }
 
 impl Settings {
-    /// So many microseconds of chaos, and nothing unusual.
+    /// Returns default settings with a chaos phase of `chaos` microseconds.
     pub const fn of(chaos: u64) -> Settings {
         Settings { chaos, text: TraceText::Off, until: None, mutant: None, machines: None }
     }
 }
 
-/// A known bug and what it breaks.
+/// A deliberate bug, given as its name and a description of what it breaks.
 pub type Mutant = (&'static str, &'static str);
 
-/// A kind of world, as something that is run over many seeds.
+/// A simulation that can be run with many seeds.
 pub trait Simulation: 'static {
-    /// What its commands begin with, on the command line.
+    /// The subcommand prefix that selects this simulation on the command line.
     const COMMAND: &'static str;
-    /// The usual settings.
+    /// The default settings.
     const USUAL: Settings;
-    /// What a run over many seeds must have seen.
+    /// The coverage that a batch of seeds must achieve.
     const REQUIRED: &'static [Required];
-    /// Tables of known bugs that can be switched on, each with what it breaks.
+    /// The tables of mutants that this simulation can enable.
     const MUTANTS: &'static [&'static [Mutant]];
 
-    /// Runs a seed.
+    /// Runs one seed.
     fn run(seed: u64, settings: Settings) -> Run;
 }
 
-/// What is played in a world: who lives there, what happens, and what must have become of it.
+/// A scenario sets up the machines, drives the workload and faults through a series of phases, and
+/// checks the outcome.
 pub(crate) trait Play: Sized {
-    /// More events than this are a storm.
+    /// The event limit per run. Exceeding it is treated as a livelock.
     const EVENTS_MAX: u64;
-    /// Faults that may strike.
+    /// The faults that may be injected.
     const FAULTS: &'static [Fault];
-    /// What runs on the machines.
+    /// The process type that runs on the machines.
     type Node: Node;
 
-    /// What a seed gets. Nothing has happened.
+    /// Builds the initial state for a seed, without running any events.
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Self;
 
-    /// The world.
+    /// Returns the simulated world.
     fn world(&mut self) -> &mut World<Self::Node>;
 
-    /// Everybody begins.
+    /// Starts the processes and the workload.
     fn begin(&mut self) -> Verdict;
 
-    /// The time of an action has come.
+    /// Performs a scheduled action that is now due.
     fn act(&mut self, action: <Self::Node as Node>::Action) -> Verdict;
 
-    /// Something has happened in the world: those outside of it hear what they have to.
+    /// Processes the output of the last event, passing it to the clients and checkers.
     fn listen(&mut self) -> Verdict;
 
-    /// When the present phase must have reached its aim; `None`: the last one has.
+    /// Returns the deadline of the current phase, or `None` once the last phase is complete.
     fn deadline(&self) -> Option<Time>;
 
-    /// It has not, or there was none and the next phase begins.
+    /// Handles an expired deadline. Reports a violation if the phase missed its goal, or starts the
+    /// next phase if it had none.
     fn deadline_passed(&mut self) -> Verdict;
 
-    /// The verdict about the whole.
+    /// Runs the final checks.
     fn finish(&mut self) -> Verdict;
 
-    /// Where everybody is, for a report.
+    /// Describes the state of all machines, for failure reports.
     fn describe(&self) -> String {
         String::new()
     }
 
-    /// What its judges know in numbers, beside what was counted.
+    /// Returns statistics from the checkers, to be added to the event counters.
     fn counts(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 }
 
-/// Plays a seed.
+/// Runs scenario `P` with the given seed.
 pub(crate) fn play<P: Play>(seed: u64, settings: Settings) -> Run {
     let root = Seed(seed);
     counts::take();
@@ -159,8 +161,8 @@ fn go_on<P: Play>(play: &mut P, settings: Settings) -> Verdict {
             return Ok(());
         }
         if P::EVENTS_MAX < events {
-            let details = format!("{events} events and no end{}", play.describe());
-            return Err(Violation::new("a run ends", details));
+            let details = format!("still running after {events} events{}", play.describe());
+            return Err(Violation::new("run terminates", details));
         }
         if world.next_time().is_none_or(|time| deadline < time) {
             play.deadline_passed()?;
@@ -172,7 +174,8 @@ fn go_on<P: Play>(play: &mut P, settings: Settings) -> Verdict {
     play.finish()
 }
 
-/// Each point is on in a quarter of the seeds, and makes trouble now and then.
+/// Builds the buggify callback for a seed. Each buggify point is enabled in a quarter of the seeds,
+/// and an enabled point fires with a per-seed probability.
 fn buggify(seed: Seed) -> Buggify {
     let mut rng = seed.stream("buggify");
     let probability = if rng.chance(0.5) { log_uniform(&mut rng, 0.001, 0.1) } else { 0.0 };
@@ -182,7 +185,7 @@ fn buggify(seed: Seed) -> Buggify {
     })
 }
 
-/// The command that shows a seed again.
+/// Returns the command that reproduces a seed.
 fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     let mut command = format!("cargo run --release -p sim -- {}replay {seed} --trace", S::COMMAND);
     if settings.chaos != S::USUAL.chaos {
@@ -197,35 +200,35 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     command
 }
 
-/// What became of a seed.
+/// The result of running one seed.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// The seed.
     pub seed: u64,
-    /// Stands for everything that happened.
+    /// A hash of all events in the run.
     pub hash: u64,
-    /// What did not hold, and the number of the event at which that was noticed.
+    /// The violation, if any, and the number of the event at which it was detected.
     pub violation: Option<(Violation, u64)>,
-    /// What happened, in numbers.
+    /// Event counters.
     pub counts: BTreeMap<&'static str, u64>,
-    /// Named rare events of the code under test.
+    /// Hit counts of the coverage probes in the code under test.
     pub marks: BTreeMap<&'static str, u64>,
 }
 
-/// Which seeds are run.
+/// A batch of seeds to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seeds {
-    /// The first one.
+    /// The first seed.
     pub from: u64,
-    /// How many.
+    /// The number of seeds.
     pub count: u64,
-    /// No seed is begun after this much time.
+    /// No new seed is started after this much time.
     pub time: Option<Duration>,
-    /// No seed is begun after so many have failed.
+    /// No new seed is started after this many failures.
     pub failures_max: u64,
 }
 
-/// Runs `seeds` with `settings`, on `threads` threads.
+/// Runs a batch of seeds on `threads` threads and aggregates the results.
 pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> Totals {
     let clock = Arc::new(RealClock::new());
     let next = Arc::new(AtomicU64::new(0));
@@ -251,40 +254,40 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
                 totals.lock().unwrap_or_else(PoisonError::into_inner).add(run, replay, busy);
             }
         };
-        runtime::task::spawn(&format!("seeds-{number}"), body).expect("a thread for each core")
+        runtime::task::spawn(&format!("seeds-{number}"), body).expect("worker thread should spawn")
     };
     let workers: Vec<thread::JoinHandle<()>> = (0..threads.max(1)).map(worker).collect();
     for worker in workers {
-        worker.join().expect("a worker catches the panics of what it runs");
+        worker.join().expect("worker should catch panics in the code under test");
     }
     let totals = std::mem::take(&mut *totals.lock().unwrap_or_else(PoisonError::into_inner));
     totals.ended(clock.monotonic())
 }
 
-/// As many threads as the machine has cores.
+/// Returns the number of available CPU cores.
 pub fn cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// What became of a mutant.
+/// The result of testing one mutant.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct MutantResult {
-    /// Its name.
+    /// The mutant's name.
     pub name: &'static str,
-    /// What it breaks.
+    /// A description of what the mutant breaks.
     pub breaks: &'static str,
-    /// How many seeds were run until it was caught, or at all.
+    /// The number of seeds run until the mutant was caught or the limit was reached.
     pub seeds: u64,
-    /// The seed that caught it.
+    /// The seed that caught the mutant.
     pub caught_by: Option<u64>,
-    /// The property that did not hold.
+    /// The violated property.
     pub property: Option<String>,
-    /// What happened.
+    /// A description of the violation.
     pub details: Option<String>,
 }
 
-/// Runs each of `mutants` (name, and what it breaks) over at most `most` seeds from `from` on, until one fails that
-/// holds without the mutant.
+/// Tests each mutant with up to `max_seeds` seeds, starting at `from`. A mutant counts as caught
+/// when a seed fails with it and passes without it.
 pub fn mutants<S: Simulation>(
     mutants: &[Mutant],
     from: u64,
@@ -322,7 +325,7 @@ fn hunt<S: Simulation>(
     result
 }
 
-/// Adds counts.
+/// Adds the counters in `from` to those in `into`.
 pub(crate) fn add_counts<K: Ord>(
     into: &mut BTreeMap<K, u64>,
     from: impl IntoIterator<Item = (K, u64)>,

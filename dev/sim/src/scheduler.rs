@@ -1,9 +1,10 @@
-//! A scheduler as a machine: the real core of a member and its real log, on a disk that crashes and under a clock that jumps.
-//! It is alone, or one of a group.
+//! A simulated scheduler process. It runs the real member core and the real log on a simulated disk
+//! and clock, either alone or as part of a group.
 //!
-//! Whoever wants something of it sends a [`Question`]: what is asked of the core, and what becomes of the answer. The answer
-//! is held back until everything is committed that it rests on. If the machine loses its power before, or if the member is
-//! deposed, nobody hears of it.
+//! Callers send a [`CoreRequest`], which calls the core and returns a callback that delivers the
+//! response. The callback is deferred until the log position that the response depends on is
+//! committed. If the machine crashes or the member loses leadership before then, the response is
+//! dropped.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -22,50 +23,54 @@ use crate::{
     world::{Context, Disk, Files, Life, MachineId, Node, Time, Traced},
 };
 
-/// Bytes of the log from which on it is replaced by a snapshot.
+/// The log size in bytes at which the log is replaced by a snapshot.
 const LOG_BYTES: u64 = 4 << 10;
 
-/// Microseconds since 1970 when a world begins, so that clocks can be behind.
+/// The wall clock time at the start of a run, in microseconds since 1970. It is large enough for
+/// clocks to run behind.
 pub(crate) const EPOCH: i64 = 1_000_000_000_000;
 
-/// How often a member of a group stands still between an answer and the look whether it may be given.
+/// The probability that a group member pauses between computing a response and checking that it may
+/// still send it.
 const PAUSES: f64 = 0.002;
 
-/// Microseconds until a member learns that a state did not arrive.
+/// Microseconds until a member learns that its snapshot was not delivered.
 const STATE_LOST: Time = 500_000;
 
-/// What becomes of an answer once it may be known.
+/// A callback that delivers a response once it is safe to do so.
 pub(crate) type Then<N> = Box<dyn FnOnce(&mut Context<'_, N>)>;
 
-/// Asks the core something: what the answer rests on, and what becomes of it. `None`: nobody is told anything.
+/// A call into the core. It returns the log position that the response depends on and the callback
+/// that delivers it, or `None` if there is no response.
 pub(crate) type Question<N> =
     Box<dyn FnOnce(&mut Scheduler, Now) -> Option<(LogPosition, Then<N>)>>;
 
-/// Asks the member that leads to have others take part, or fewer: what the answer rests on, and what becomes of it. `None`: it
-/// refuses.
+/// A membership change request for the leader. It returns the log position that the response
+/// depends on and the callback that delivers it, or `None` if the leader rejects the change.
 pub(crate) type Change<N> = Box<dyn FnOnce(&mut Replicated, Now) -> Option<(LogPosition, Then<N>)>>;
 
-/// What happens to a scheduler.
+/// An input to a scheduler process.
 pub(crate) enum Input<N: Node> {
-    /// Time passes. The first one begins with the process.
+    /// A periodic timer tick. The first one is delivered when the process starts.
     Tick,
-    /// What was being written is durable.
+    /// The pending disk write is durable.
     Synced,
-    /// Somebody asks. A member that does not lead passes that on.
+    /// A request. A follower forwards it to the leader.
     Question(Question<N>),
-    /// Somebody asks the one that leads. Any other says nothing.
+    /// A request that only the leader handles. A follower drops it.
     ForLeader(Question<N>),
-    /// Somebody wants other members.
+    /// A membership change request.
     Change(Change<N>),
-    /// An answer of this reign that was found before may leave, unless somebody else leads now.
+    /// A response that was computed before a pause. It is sent only if the member is still the
+    /// leader in the same `generation`.
     Leave { reign: u64, after: LogPosition, then: Then<N> },
-    /// Another member has sent something.
+    /// A message from another member.
     Letter(Letter),
-    /// A message to another member has not arrived.
+    /// A message to another member was not delivered.
     Unheard(Box<Message>),
-    /// A state has reached this member.
+    /// A snapshot was delivered to the member with this id.
     StateSent(u64),
-    /// Others say that this is no member any more.
+    /// Another member reports that this member was removed from the group.
     Gone,
 }
 
@@ -86,11 +91,11 @@ impl<N: Node> Traced for Input<N> {
     }
 }
 
-/// What one member sends to another.
+/// A Raft message between scheduler members, along with its sender.
 #[derive(Clone, Debug)]
 pub(crate) struct Letter {
     message: Box<Message>,
-    /// Who hears whether a state has arrived.
+    /// The sending process, which is notified of the delivery status.
     sender: Life,
 }
 
@@ -107,7 +112,8 @@ impl<N: Node> From<(MachineId, Letter)> for Input<N> {
 }
 
 impl<N: Node> Input<N> {
-    /// It has reached nobody. What is given back is for who sent it.
+    /// Returns the input that notifies the sender that this input was not delivered, if the sender
+    /// needs one.
     pub(crate) fn unheard(self) -> Option<Input<N>> {
         match self {
             Input::Letter(letter) => Some(Input::Unheard(letter.message)),
@@ -116,40 +122,40 @@ impl<N: Node> Input<N> {
     }
 }
 
-/// What surrounds a scheduler.
+/// Hooks that connect a scheduler process to the rest of a simulation.
 pub(crate) trait Surroundings: Node {
-    /// Brings an order to the leader of a region that it is for.
+    /// Delivers an operator step to the leader of its region.
     fn deliver(_order: Order, _context: &mut Context<'_, Self>) {}
 
-    /// The machine on which a member of the group lives.
+    /// Returns the machine that hosts `member`.
     fn home_of(member: u64, _outside: &Self::Outside) -> MachineId {
         member as MachineId - 1
     }
 
-    /// Whether nothing goes wrong any more: no member stands still.
+    /// Returns true once fault injection has ended, after which members no longer pause.
     fn is_calm(_outside: &Self::Outside) -> bool {
         false
     }
 
-    /// The member on this machine carries out requests from now on.
+    /// Called when the member on this machine starts serving requests as the leader.
     fn is_led(_context: &mut Context<'_, Self>) {}
 }
 
-/// A scheduler that runs.
+/// A running scheduler process.
 pub(crate) struct SchedulerProcess<N: Node> {
     id: u64,
     member: Replicated,
     storage: Storage,
     under_way: Option<UnderWay>,
-    /// Answers that rest on more than what is committed.
+    /// Deferred responses that depend on uncommitted log positions.
     held: Vec<(LogPosition, Then<N>)>,
-    /// Whether it served when that was looked at last.
+    /// Whether the member was serving requests at the last check.
     serves: bool,
-    /// How often it has begun again, since it was deposed.
+    /// The number of times the member has reloaded its state after losing leadership.
     reign: u64,
 }
 
-/// A task of the disk. It may be done long before anybody hears of it.
+/// An in-flight disk task. The write may take effect long before its completion is reported.
 enum UnderWay {
     Begun(Task),
     Done(Done),
@@ -159,36 +165,37 @@ fn folder() -> &'static Path {
     Path::new("/scheduler")
 }
 
-/// Puts the state of a scheduler on a disk that has none. `members` are those of its group; one alone has none.
+/// Writes the initial scheduler state to an empty disk. `members` lists the group's members and is
+/// empty for a standalone scheduler.
 pub(crate) fn found(files: &Files, core: &Scheduler, members: &[u64]) {
     let fs = files.fs();
     let made = fs.create_dir_all(folder()).and_then(|()| fs.sync_dir(Path::new("/")));
-    made.expect("an empty disk takes a folder");
+    made.expect("creating a directory on an empty disk should succeed");
     let (mut records, position) = (core.snapshot(), core.position());
     records.extend(members.iter().map(|&id| Record::MemberPut(first_member(id))));
     let created = Storage::create(Arc::new(fs.clone()), folder(), &records, position, LOG_BYTES);
-    let mut storage = created.expect("an empty disk takes a log");
+    let mut storage = created.expect("creating a log on an empty disk should succeed");
     if !members.is_empty() {
         let conf = ConfState::of_voters(members.iter().copied());
         let meta = SnapshotMeta { index: 1, term: 1, conf };
         let hard_state = HardState { term: 1, vote: 0, commit: 1 };
         let rest = Write { hard_state, entries: Vec::new() };
         let put = storage.put_group_snapshot(&meta, &records, position, &rest);
-        put.expect("a new disk works");
+        put.expect("writing the initial snapshot should succeed");
     }
 }
 
-/// Makes an empty disk that of a member which its group has taken in.
+/// Initialises an empty disk for a member that was added to an existing group.
 pub(crate) fn join(files: &Files, cluster_id: ClusterId, api_mode: ApiMode) {
     let fs = files.fs();
     let made = fs.create_dir_all(folder()).and_then(|()| fs.sync_dir(Path::new("/")));
-    made.expect("an empty disk takes a folder");
+    made.expect("creating a directory on an empty disk should succeed");
     let records = [Record::Created { cluster_id, api_mode }];
     let created = Storage::create_joining(Arc::new(fs.clone()), folder(), &records, LOG_BYTES);
-    let _ = created.expect("an empty disk takes a log");
+    let _ = created.expect("creating a log on an empty disk should succeed");
 }
 
-/// What time it is for a process.
+/// Converts a machine's clock readings to the scheduler's time type.
 pub(crate) fn now(monotonic: u64, wall: i64) -> Now {
     let wall_ms = u64::try_from((EPOCH + wall) / 1_000).unwrap_or(0);
     Now { monotonic: Duration::from_micros(monotonic), wall_ms }
@@ -198,12 +205,12 @@ fn now_of<N: Node>(context: &Context<'_, N>) -> Now {
     now(context.monotonic(), context.wall())
 }
 
-/// One of the first members.
+/// Returns the descriptor of the initial member with the given id.
 pub(crate) fn first_member(id: u64) -> Member {
     Member { id, name: format!("s{id}"), address: format!("scheduler-{id}") }
 }
 
-/// The usual settings of a member.
+/// Returns the default settings for a member.
 pub(crate) fn settings(
     member: Member,
     schedule: ScheduleConfig,
@@ -213,12 +220,12 @@ pub(crate) fn settings(
     Settings { member, schedule, restore: |_, _| {}, learns, rng }
 }
 
-/// What lies on a disk.
+/// Recovers the scheduler state from a disk.
 fn read(files: &Files) -> Result<(Storage, Past)> {
     let fs: Arc<dyn Fs> = Arc::new(files.fs().clone());
     let found = Storage::open(fs, folder(), LOG_BYTES)?;
     let Recovered { storage, records, position, group, .. } = found;
-    let scheduler = Scheduler::recover(records, position).expect("its own records fit together");
+    let scheduler = Scheduler::recover(records, position).expect("recovered records should be consistent");
     Ok((storage, Past { scheduler, group }))
 }
 
@@ -226,10 +233,10 @@ impl<N> SchedulerProcess<N>
 where
     N: Surroundings<Input: From<Input<N>>, Message: From<Letter>> + 'static,
 {
-    /// What a start makes of what lies on a disk.
+    /// Starts a scheduler from the state on disk.
     ///
     /// # Errors
-    /// The disk fails, or has damage.
+    /// Returns an error if the disk fails or its contents are corrupt.
     pub(crate) fn open(files: &Files, settings: Settings, now: Now) -> Result<SchedulerProcess<N>> {
         let (storage, past) = read(files)?;
         let id = settings.member.id;
@@ -238,32 +245,33 @@ where
         Ok(SchedulerProcess { id, member, storage, under_way, held, serves: false, reign: 0 })
     }
 
-    /// What it knows, for whoever looks and changes nothing.
+    /// Returns the scheduler state for read-only inspection.
     pub(crate) fn core(&self) -> &Scheduler {
         self.member.state()
     }
 
-    /// Whether it carries out requests.
+    /// Returns true if this member is serving requests.
     pub(crate) fn serves(&self) -> bool {
         self.member.serves()
     }
 
-    /// The members that vote, as far as this one knows.
+    /// Returns the voters as known to this member.
     pub(crate) fn voters(&self) -> &[u64] {
         self.member.voters()
     }
 
-    /// Whether no answer is held back.
+    /// Returns true if there are no deferred responses.
     pub(crate) fn has_said_all(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// Whether everything is committed up to there.
+    /// Returns true if the log is committed up to `after`.
     pub(crate) fn is_durable(&self, after: LogPosition) -> bool {
         after <= self.member.committed()
     }
 
-    /// Something happens. An error: the disk has failed, and the process must end.
+    /// Handles an input. An error means that the process must exit, because its disk failed or the
+    /// member was removed.
     pub(crate) fn handle(&mut self, input: Input<N>, context: &mut Context<'_, N>) -> Result<()> {
         let now = now_of(context);
         match input {
@@ -307,7 +315,7 @@ where
                     count("answers_too_late");
                 }
             }
-            // Its machine is somebody else's by now.
+            // The recipient's machine now hosts a different member.
             Input::Letter(Letter { message, sender }) if message.to != self.id => {
                 context.tell(1, sender, Input::Unheard(message).into());
             }
@@ -330,7 +338,7 @@ where
         self.go_on(context)
     }
 
-    /// Does something with the core of a member that leads, and begins to write what that brings about.
+    /// Runs `act` on the leader's core and starts persisting the resulting changes.
     pub(crate) fn act<T>(
         &mut self,
         context: &mut Context<'_, N>,
@@ -342,12 +350,12 @@ where
     }
 
     fn ask<T>(&mut self, now: Now, ask: impl FnOnce(&mut Scheduler, Now) -> T) -> Result<T> {
-        // What the answer rests on the caller knows.
+        // The caller tracks the log position that the response depends on.
         let after = LogPosition::default();
         self.member.ask(now, |core, now| Ok(Answer { value: ask(core, now), after }))?.0
     }
 
-    /// Does something once everything is committed up to `after`.
+    /// Calls `respond` once the log is committed up to `after`.
     pub(crate) fn hold(&mut self, after: LogPosition, then: Then<N>, context: &mut Context<'_, N>) {
         if !self.is_durable(after) {
             self.held.push((after, then));
@@ -363,14 +371,14 @@ where
         }
     }
 
-    /// Has another member lead, if there is one.
+    /// Transfers leadership to another member, if there is one.
     pub(crate) fn hand_over(&mut self, context: &mut Context<'_, N>) -> Result<()> {
-        // Refused: it does not lead.
+        // The transfer is rejected if this member is not the leader.
         let _ = self.member.transfer_leader(now_of(context), None);
         self.go_on(context)
     }
 
-    /// Waits for the disk.
+    /// Completes all pending disk tasks synchronously.
     pub(crate) fn flush(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         while self.under_way.is_some() {
             self.finish_task(now_of(context))?;
@@ -379,7 +387,8 @@ where
         Ok(())
     }
 
-    /// Does what the member wants.
+    /// Processes the member's pending output: disk tasks, messages and committed responses. Reloads
+    /// the state if the member lost leadership.
     fn go_on(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         if self.under_way.is_none() {
             if self.member.is_over() {
@@ -396,7 +405,7 @@ where
             send(message, context);
         }
         if self.member.is_over() {
-            // Who waits does not get his answer.
+            // Leadership was lost, so drop the deferred responses.
             self.held.clear();
         }
         let committed = self.member.committed();
@@ -409,7 +418,7 @@ where
         Ok(())
     }
 
-    /// Gives the disk the next task, if there is one.
+    /// Submits the next disk task, if there is one.
     fn begin_task(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         let Some(task) = self.member.next_task(now_of(context))? else { return Ok(()) };
         self.under_way = Some(match context.rng.chance(0.5) {
@@ -441,12 +450,13 @@ where
     }
 }
 
-/// When something arrives that is sent to a machine now, if it does.
+/// Returns the arrival time of a message sent to machine `to` now, or `None` if the message is
+/// lost.
 fn arrival<N: Node>(to: MachineId, context: &mut Context<'_, N>) -> Option<Time> {
     context.network.send(context.now(), context.machine(), to).first().copied()
 }
 
-/// Brings a message to another member.
+/// Sends a message to another member.
 fn send<N>(message: Message, context: &mut Context<'_, N>)
 where
     N: Surroundings<Input: From<Input<N>>, Message: From<Letter>>,
@@ -457,7 +467,7 @@ where
     if !matches!(letter.message.body, MessageBody::Snapshot(_)) {
         return context.send(to, letter.into());
     }
-    // Whoever brings a state knows what has become of it.
+    // The sender of a snapshot always learns whether it was delivered.
     match arrival(to, context) {
         None => context.after(STATE_LOST, Input::Unheard(letter.message).into()),
         Some(time) => context.arrives(time, to, letter.into()),
@@ -465,5 +475,5 @@ where
 }
 
 fn micros(duration: Duration) -> Time {
-    u64::try_from(duration.as_micros()).expect("intervals are short")
+    u64::try_from(duration.as_micros()).expect("interval should fit in u64 microseconds")
 }

@@ -1,8 +1,10 @@
-//! What kind of world a seed gets: which faults, how strong, how many machines, how bad the clocks.
+//! Derives the configuration of a run from its seed: the number of machines, the clock drift, and
+//! the kinds and intensities of faults.
 //!
-//! Every class of faults is left out of about half of the seeds. A run with all faults at once mostly shows how
-//! everything is slow; one with two of them gets far enough to go wrong (swarm testing, Groce et al., 2012).
-//! Strengths are drawn log-uniformly: mostly mild, sometimes fierce.
+//! Each class of faults is disabled in about half of the seeds (swarm testing, Groce et al., 2012).
+//! With all faults enabled at once, a run makes little progress. With only a few, it gets far
+//! enough to hit bugs. Intensities are sampled log-uniformly, so they are usually mild and
+//! occasionally severe.
 
 use crate::{
     nemesis::FaultKind,
@@ -11,39 +13,40 @@ use crate::{
 };
 use runtime::Rng;
 
-/// Microseconds of a second.
+/// One second in microseconds.
 pub const SECOND: u64 = 1_000_000;
 
-/// A kind of fault that may strike, with the seconds between two strikes: fierce, and mild.
+/// A fault kind with the minimum and maximum of its mean injection interval, in seconds.
 pub type Fault = (FaultKind, f64, f64);
 
-/// The world of one seed.
+/// The configuration of one run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Swarm {
-    /// How many machines there are.
+    /// The number of machines.
     pub machines: usize,
-    /// The order of events of one moment.
+    /// How simultaneous events are ordered.
     pub tie_break: TieBreak,
-    /// The network while faults strike.
+    /// Network options during fault injection.
     pub network: NetworkOptions,
-    /// The network afterwards.
+    /// Network options after fault injection ends.
     pub healthy_network: NetworkOptions,
-    /// The disks while faults strike.
+    /// Disk options during fault injection.
     pub disk: DiskOptions,
-    /// The disks afterwards.
+    /// Disk options after fault injection ends.
     pub healthy_disk: DiskOptions,
-    /// By how many percent one clock may run faster than another; all clocks keep to it.
+    /// The maximum rate difference between any two clocks, in percent.
     pub drift_percent: u32,
-    /// The clocks.
+    /// The clock of each machine.
     pub clocks: Vec<MachineClock>,
-    /// The kinds of faults that strike, with the mean time between two strikes in microseconds.
+    /// The enabled fault kinds, each with its mean injection interval in microseconds.
     pub faults: Vec<(FaultKind, u64)>,
-    /// How long faults last, on average, in microseconds.
+    /// The typical fault duration in microseconds.
     pub fault_duration: u64,
 }
 
 impl Swarm {
-    /// What `seed` gets, of these faults; with so many machines, if that is given.
+    /// Samples the configuration for `seed`, enabling a subset of `faults`. `machines` overrides
+    /// the number of machines.
     pub fn draw(seed: Seed, machines: Option<usize>, faults: &[Fault]) -> Swarm {
         let rng = &mut seed.stream("swarm");
         let drawn = *pick(rng, &[1, 2, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
@@ -68,7 +71,8 @@ impl Swarm {
         let disk = DiskOptions { slow: maybe(rng, 0.001, 0.05), ..healthy_disk.clone() };
         let drift_percent = if rng.chance(0.5) { rng.range(1..=10) as u32 } else { 0 };
         let clocks = (0..machines).map(|_| clock(rng, drift_percent)).collect();
-        // Some runs without any of these, so that a plain network's faults have their runs as well.
+        // Some runs get no nemesis faults, so that message loss and reordering are also tested on
+        // their own.
         let share = *pick(rng, &[0.0, 0.25, 0.5, 0.5, 0.75]);
         let faults = faults
             .iter()
@@ -92,7 +96,7 @@ impl Swarm {
         }
     }
 
-    /// How the world is built.
+    /// Returns the options for building the world.
     pub fn world_options(&self, text: TraceText) -> WorldOptions {
         WorldOptions {
             tie_break: self.tie_break,
@@ -104,16 +108,16 @@ impl Swarm {
     }
 }
 
-/// Nothing, or something between `low` and `high`.
+/// Returns either 0 or a log-uniform value between `low` and `high`, with equal probability.
 fn maybe(rng: &mut Rng, low: f64, high: f64) -> f64 {
     let strength = log_uniform(rng, low, high);
     if rng.chance(0.5) { strength } else { 0.0 }
 }
 
-/// A clock whose rate is such that no clock runs faster than another by more than `drift_percent`.
+/// Samples a clock such that no clock runs more than `drift_percent` faster than another.
 fn clock(rng: &mut Rng, drift_percent: u32) -> MachineClock {
     let drift = u64::from(drift_percent) * 10_000;
-    // The extremes are where bounds are wrong.
+    // Favour the extremes, because they expose incorrect bounds.
     let rate = match rng.range(0..3) {
         0 => 0,
         1 => drift,

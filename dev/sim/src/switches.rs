@@ -1,13 +1,15 @@
-//! The switches in the code under test ([`types::marks`]), for the time of one run.
+//! Controls the coverage probes, buggify points and mutants in the code under test
+//! ([`types::marks`]) for the duration of a run.
 //!
-//! Without the feature `marks` there are none: nothing is counted and no trouble is made.
+//! Without the `marks` feature these hooks are compiled out, so no probes are counted and no
+//! buggify point fires.
 
 use std::collections::BTreeMap;
 
-/// Decides for the name of a point whether it makes trouble now.
+/// Decides whether the buggify point with the given name fires now.
 pub(crate) type Buggify = Box<dyn FnMut(&'static str) -> bool>;
 
-/// Starts counting from nothing, with this generator of trouble and this bug switched on.
+/// Resets the probe counts and installs the buggify callback and the mutant.
 #[cfg(feature = "marks")]
 pub(crate) fn set(buggify: Buggify, mutant: Option<&'static str>) {
     types::marks::take_counts();
@@ -15,7 +17,7 @@ pub(crate) fn set(buggify: Buggify, mutant: Option<&'static str>) {
     types::marks::set_mutant(mutant);
 }
 
-/// Switches everything off; gives what was counted.
+/// Disables buggify and the mutant, and returns the probe counts.
 #[cfg(feature = "marks")]
 pub(crate) fn reset() -> BTreeMap<&'static str, u64> {
     types::marks::set_buggify(None);
@@ -23,25 +25,26 @@ pub(crate) fn reset() -> BTreeMap<&'static str, u64> {
     types::marks::take_counts()
 }
 
-/// Futures that stand still since the last call. Whoever polls them wakes each some time.
+/// Returns the wakers of the futures that were paused since the last call. The caller must
+/// eventually wake each one.
 #[cfg(feature = "marks")]
 pub(crate) fn take_paused() -> Vec<std::task::Waker> {
     types::marks::take_paused()
 }
 
-/// Does nothing: there are no switches.
+/// Does nothing, because the hooks are compiled out.
 #[cfg(not(feature = "marks"))]
 pub(crate) fn set(_buggify: Buggify, mutant: Option<&'static str>) {
-    assert!(mutant.is_none(), "mutants need the feature `marks`");
+    assert!(mutant.is_none(), "mutants require the `marks` feature");
 }
 
-/// Nothing was counted: there are no switches.
+/// Returns no counts, because the hooks are compiled out.
 #[cfg(not(feature = "marks"))]
 pub(crate) fn reset() -> BTreeMap<&'static str, u64> {
     BTreeMap::new()
 }
 
-/// Nobody stands still.
+/// Returns no wakers, because futures never pause without the hooks.
 #[cfg(not(feature = "marks"))]
 pub(crate) fn take_paused() -> Vec<std::task::Waker> {
     Vec::new()

@@ -1,4 +1,4 @@
-//! Many groups that do nothing: what a tick costs, and how much memory a peer takes.
+//! Measures the tick cost and the per-peer memory usage of many idle Raft groups.
 
 use runtime::{Clock, real::RealClock};
 use serde::{Deserialize, Serialize};
@@ -6,28 +6,29 @@ use serde::{Deserialize, Serialize};
 use super::{ours::Ours, theirs::Theirs};
 use crate::large::resident_bytes;
 
-/// Ticks that are measured.
+/// The number of ticks to measure.
 const TICKS: usize = 60;
 
-/// Whose groups.
+/// The Raft implementation to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// This project's.
+    /// The tinykv Raft core.
     Ours,
-    /// raft-rs's.
+    /// The raft-rs crate.
     RaftRs,
 }
 
-/// What idle groups cost.
+/// The measured cost of idle groups.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct IdleResult {
-    /// Nanoseconds for each group (three peers) and tick, heartbeats every second tick.
+    /// Nanoseconds per tick for one three-peer group, with a heartbeat on every second tick.
     pub nanoseconds: f64,
-    /// Bytes of memory of the process for each peer, from what the kernel says.
+    /// Resident memory per peer, in bytes.
     pub bytes: f64,
 }
 
-/// Measures `groups` groups in this process, which should have done nothing before.
+/// Measures `groups` idle groups. Call it in a fresh process, or the memory figure will be
+/// inaccurate.
 pub fn measure(kind: Kind, groups: usize) -> IdleResult {
     match kind {
         Kind::Ours => measure_with(groups, Ours::new, Ours::tick),
@@ -38,7 +39,7 @@ pub fn measure(kind: Kind, groups: usize) -> IdleResult {
 fn measure_with<G>(groups: usize, new: impl Fn() -> G, tick: impl Fn(&mut G)) -> IdleResult {
     let before = resident_bytes();
     let mut all: Vec<G> = (0..groups).map(|_| new()).collect();
-    // Every buffer gets its usual size.
+    // Warm up, so that all buffers reach their steady-state size.
     for _ in 0..10 {
         all.iter_mut().for_each(&tick);
     }

@@ -1,9 +1,10 @@
-//! The core against raft-rs 0.7 in one process: the same group of three, the same entries, the same storage in memory,
-//! messages handed over as they are.
+//! Benchmarks our Raft core against raft-rs 0.7 in a single process. Both use a three-node group,
+//! the same entries and in-memory storage. Messages are passed without serialization.
 //!
-//! Both are driven the way their documentation says, by the loop that a store would have: propose what came in, take
-//! each Ready, persist (into memory), send, apply, until everybody is quiet. Rounds of all variants are interleaved, and
-//! ratios are medians of the rounds' ratios, so that a busy machine disturbs all alike.
+//! Each implementation is driven as its documentation recommends, by the loop that a store would
+//! use: propose, take each Ready, persist it to memory, send messages and apply entries, until the
+//! group is idle. The variants are interleaved within each round, and each reported ratio is the
+//! median of the per-round ratios. Background load therefore affects all variants equally.
 
 mod idle;
 mod ours;
@@ -14,66 +15,66 @@ use serde::Serialize;
 
 pub use idle::{IdleResult, Kind, measure as measure_idle};
 
-/// Bytes of a proposal.
+/// The size of a proposal in bytes.
 const PROPOSAL_BYTES: usize = 256;
 
 /// How long a variant runs in each round.
 const SLICE_SECONDS: f64 = 0.3;
 
-/// A group of three with a leader.
+/// A three-node Raft group with an elected leader.
 trait Group {
-    /// Proposes `count` entries at the leader and runs until everybody has applied them.
+    /// Proposes `count` entries on the leader and runs until all nodes have applied them.
     fn commit(&mut self, count: usize);
 
-    /// Messages handed over so far.
+    /// Returns the number of messages delivered so far.
     fn messages(&self) -> u64;
 
-    /// Entries that the leader has applied so far.
+    /// Returns the number of proposals that the leader has applied so far.
     fn applied(&self) -> u64;
 }
 
-/// What the comparison came to.
+/// The benchmark results.
 #[derive(Clone, Debug, Serialize)]
 pub struct Comparison {
-    /// Rounds that were run.
+    /// The number of measured rounds.
     pub rounds: usize,
-    /// Ours over raft-rs with `batch_append`, one proposal at a time.
+    /// Our throughput relative to raft-rs with `batch_append`, at batch size 1.
     pub batch1_ratio: f64,
-    /// Ours over raft-rs as it is by default, 64 proposals at a time.
+    /// Our throughput relative to raft-rs with default settings, at batch size 64.
     pub batch64_ratio: f64,
-    /// Ours over raft-rs with `batch_append`, 64 proposals at a time.
+    /// Our throughput relative to raft-rs with `batch_append`, at batch size 64.
     pub batch64_append_ratio: f64,
-    /// Our messages for each proposal, 64 at a time.
+    /// Messages that our core sends per proposal, at batch size 64.
     pub messages_per_proposal: f64,
-    /// Proposals a second, medians.
+    /// The median throughput of each variant.
     pub proposals_per_second: Vec<Speed>,
-    /// Idle groups.
+    /// Results for idle groups.
     pub idle: Vec<IdleComparison>,
 }
 
-/// The speed of one variant.
+/// The throughput of one variant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Speed {
-    /// The variant.
+    /// The variant's name.
     pub name: String,
-    /// Proposals at a time.
+    /// The number of proposals per batch.
     pub batch: usize,
-    /// Committed proposals a second.
+    /// Committed proposals per second.
     pub proposals: f64,
-    /// Messages for each proposal.
+    /// Messages per proposal.
     pub messages: f64,
 }
 
-/// Many groups that do nothing.
+/// The cost of many idle groups in both implementations.
 #[derive(Clone, Debug, Serialize)]
 pub struct IdleComparison {
-    /// How many groups of three.
+    /// The number of three-node groups.
     pub groups: usize,
-    /// Our time over theirs, for each group and tick.
+    /// Our time per group and tick, relative to raft-rs.
     pub time_ratio: f64,
-    /// Ours.
+    /// The result for our core.
     pub ours: IdleResult,
-    /// Theirs.
+    /// The result for raft-rs.
     pub theirs: IdleResult,
 }
 
@@ -85,7 +86,7 @@ struct Variant {
     messages: f64,
 }
 
-/// Compares, in `rounds` rounds.
+/// Runs the benchmark for `rounds` rounds. `idle` measures the given number of idle groups.
 pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Comparison {
     let clock = RealClock::new();
     let mut variants = Vec::new();
@@ -99,7 +100,7 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
             variants.push(Variant { name, batch, group, speeds: Vec::new(), messages: 0.0 });
         }
     }
-    // The first round warms up.
+    // The first round is a warm-up and is not recorded.
     for round in 0..=rounds {
         for variant in &mut variants {
             let speed = run_slice(variant, &clock);
@@ -112,7 +113,7 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
         variants
             .iter()
             .find(|variant| variant.name == name && variant.batch == batch)
-            .expect("all variants were run")
+            .expect("every variant should have been run")
     };
     let ratio = |name: &str, batch: usize| {
         let pairs = find("ours", batch).speeds.iter().zip(&find(name, batch).speeds);
@@ -140,7 +141,8 @@ fn compare_idle(
     rounds: usize,
     idle: &impl Fn(Kind, usize) -> IdleResult,
 ) -> IdleComparison {
-    // Fresh processes, so that memory is what it says; three are enough for a median.
+    // Each measurement runs in a fresh process so that memory usage is accurate. Three samples are
+    // enough for a median.
     let pairs: Vec<(IdleResult, IdleResult)> = (0..rounds.min(3))
         .map(|_| (idle(Kind::Ours, groups), idle(Kind::RaftRs, groups)))
         .collect();

@@ -1,11 +1,11 @@
-//! A group of three of this project's core.
+//! A three-node benchmark group that runs the tinykv Raft core.
 
 use bytes::Bytes;
 use raft::{Config, MemStorage, Message, Node, RoleKind, Storage};
 
 use super::{Group, PROPOSAL_BYTES};
 
-/// The core's generator: elections only.
+/// The core's random number generator, which is only used for election timeouts.
 #[derive(Debug)]
 pub(super) struct Numbers(runtime::Rng);
 
@@ -15,11 +15,11 @@ impl raft::Rng for Numbers {
     }
 }
 
-/// Three nodes and what is under way between them.
+/// Three nodes and the messages in flight between them.
 pub(super) struct Ours {
     nodes: Vec<Node<MemStorage, Numbers>>,
     mail: Vec<Message>,
-    /// Its other half: what is being delivered.
+    /// The messages being delivered. This buffer is swapped with `outbox` to avoid allocations.
     delivering: Vec<Message>,
     leader: usize,
     data: Bytes,
@@ -28,12 +28,12 @@ pub(super) struct Ours {
 }
 
 impl Ours {
-    /// A group whose first node leads.
+    /// Creates a group and elects the first node as leader.
     pub(super) fn new() -> Ours {
         let node = |id| {
             let config = Config { election_ticks: 10, heartbeat_ticks: 2, ..Config::new(id) };
             let numbers = Numbers(runtime::Rng::new(id));
-            Node::new(config, MemStorage::new([1, 2, 3]), numbers).expect("a new node starts")
+            Node::new(config, MemStorage::new([1, 2, 3]), numbers).expect("node should start")
         };
         let mut group = Ours {
             nodes: (1..=3).map(node).collect(),
@@ -50,7 +50,7 @@ impl Ours {
         group
     }
 
-    /// One tick for everybody.
+    /// Ticks every node once.
     pub(super) fn tick(&mut self) {
         for node in &mut self.nodes {
             node.tick();
@@ -58,7 +58,7 @@ impl Ours {
         self.settle();
     }
 
-    /// Carries out Readies and delivers messages until there are none.
+    /// Processes Readies and delivers messages until the group is idle.
     pub(super) fn settle(&mut self) {
         loop {
             for id in 0..self.nodes.len() {
@@ -73,7 +73,7 @@ impl Ours {
             for message in self.delivering.drain(..) {
                 self.messages += 1;
                 let to = (message.to - 1) as usize;
-                self.nodes[to].step(message).expect("a correct peer's message is taken");
+                self.nodes[to].step(message).expect("node should accept a valid message");
             }
         }
     }
@@ -96,9 +96,9 @@ impl Ours {
             }
             let applied = last.index;
             node.applied(applied);
-            // As a store does: the log is kept short.
+            // Compact the log periodically, as a store would.
             if applied - node.storage().first_index() > 4096 {
-                node.storage_mut().compact(applied - 1024).expect("what is applied is in the log");
+                node.storage_mut().compact(applied - 1024).expect("applied entries should be in the log");
             }
         }
     }
@@ -107,7 +107,7 @@ impl Ours {
 impl Group for Ours {
     fn commit(&mut self, count: usize) {
         for _ in 0..count {
-            self.nodes[self.leader].propose(self.data.clone()).expect("the leader takes proposals");
+            self.nodes[self.leader].propose(self.data.clone()).expect("leader should accept proposals");
         }
         self.settle();
     }

@@ -1,11 +1,11 @@
-//! A group of three of raft-rs 0.7.
+//! A three-node benchmark group that runs raft-rs 0.7.
 
 use raft_rs::{Config, RawNode, StateRole, eraftpb::Message, storage::MemStorage};
 use slog::{Discard, Logger, o};
 
 use super::{Group, PROPOSAL_BYTES};
 
-/// Three nodes and what is under way between them.
+/// Three nodes and the messages in flight between them.
 pub(super) struct Theirs {
     nodes: Vec<RawNode<MemStorage>>,
     mail: Vec<Message>,
@@ -18,7 +18,7 @@ pub(super) struct Theirs {
 }
 
 impl Theirs {
-    /// A group whose first node leads.
+    /// Creates a group and elects the first node as leader.
     pub(super) fn new(batch_append: bool) -> Theirs {
         let logger = Logger::root(Discard, o!());
         let node = |id| {
@@ -34,7 +34,7 @@ impl Theirs {
                 ..Config::default()
             };
             let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
-            RawNode::new(&config, storage, &logger).expect("a new node starts")
+            RawNode::new(&config, storage, &logger).expect("node should start")
         };
         let mut group = Theirs {
             nodes: (1..=3).map(node).collect(),
@@ -46,13 +46,13 @@ impl Theirs {
             applied: 0,
             unapplied: vec![0; 3],
         };
-        group.nodes[0].campaign().expect("a follower campaigns");
+        group.nodes[0].campaign().expect("follower should be able to campaign");
         group.settle();
         assert_eq!(group.nodes[0].raft.state, StateRole::Leader);
         group
     }
 
-    /// One tick for everybody.
+    /// Ticks every node once.
     pub(super) fn tick(&mut self) {
         for node in &mut self.nodes {
             node.tick();
@@ -60,7 +60,7 @@ impl Theirs {
         self.settle();
     }
 
-    /// Carries out Readies and delivers messages until there are none.
+    /// Processes Readies and delivers messages until the group is idle.
     pub(super) fn settle(&mut self) {
         loop {
             for id in 0..self.nodes.len() {
@@ -75,7 +75,7 @@ impl Theirs {
             for message in self.delivering.drain(..) {
                 self.messages += 1;
                 let to = (message.to - 1) as usize;
-                self.nodes[to].step(message).expect("a correct peer's message is taken");
+                self.nodes[to].step(message).expect("node should accept a valid message");
             }
         }
     }
@@ -87,7 +87,7 @@ impl Theirs {
         let mut committed = ready.take_committed_entries();
         {
             let mut storage = node.store().wl();
-            storage.append(ready.entries()).expect("entries follow what is there");
+            storage.append(ready.entries()).expect("new entries should be contiguous with the log");
             if let Some(hard_state) = ready.hs() {
                 storage.set_hardstate(hard_state.clone());
             }
@@ -105,7 +105,7 @@ impl Theirs {
         }
         self.unapplied[id] += committed.len() as u64;
         node.advance_apply();
-        // As a store does: the log is kept short.
+        // Compact the log periodically, as a store would.
         if self.unapplied[id] > 3072 {
             self.unapplied[id] = 0;
             let compact_to = node.raft.raft_log.applied.saturating_sub(1024);
@@ -118,7 +118,7 @@ impl Group for Theirs {
     fn commit(&mut self, count: usize) {
         for _ in 0..count {
             let data = self.data.clone();
-            self.nodes[self.leader].propose(Vec::new(), data).expect("the leader takes proposals");
+            self.nodes[self.leader].propose(Vec::new(), data).expect("leader should accept proposals");
         }
         self.settle();
     }

@@ -1,11 +1,11 @@
-//! What a client was told is kept: an acknowledged proposal is committed where the answer says and stays there, and a
-//! proposal that was reported lost never shows up.
+//! Checks that responses to clients stay true. An acknowledged proposal must remain committed at
+//! the reported index, and a proposal that was reported lost must never be committed.
 
 use std::collections::BTreeMap;
 
 use super::{Verdict, Violation};
 
-/// Knows what clients were told.
+/// Tracks the proposal outcomes that were reported to clients.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged {
     kept: BTreeMap<u64, u64>,
@@ -13,58 +13,61 @@ pub struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Proposal `id` was acknowledged, at `index`.
+    /// Records that proposal `id` was acknowledged at `index`.
     ///
     /// # Errors
-    /// It was reported lost, or acknowledged at another index.
+    /// Returns a violation if the proposal was already reported lost, or was acknowledged at a
+    /// different index.
     pub fn kept(&mut self, id: u64, index: u64) -> Verdict {
         if self.lost.contains_key(&id) {
-            let details = format!("proposal {id} was reported lost, then kept");
-            return Err(Violation::new("answers agree", details));
+            let details = format!("proposal {id} was reported lost, then acknowledged");
+            return Err(Violation::new("responses are consistent", details));
         }
         let first = *self.kept.entry(id).or_insert(index);
         if first == index {
             return Ok(());
         }
-        let details = format!("proposal {id} was acknowledged at {first} and at {index}");
-        Err(Violation::new("answers agree", details))
+        let details = format!("proposal {id} was acknowledged at both index {first} and index {index}");
+        Err(Violation::new("responses are consistent", details))
     }
 
-    /// Proposal `id`, which was to be at `index`, was reported lost for good.
+    /// Records that proposal `id`, proposed at `index`, was reported as definitely lost.
     ///
     /// # Errors
-    /// It was acknowledged before.
+    /// Returns a violation if the proposal was already acknowledged.
     pub fn lost(&mut self, id: u64, index: u64) -> Verdict {
         if self.kept.contains_key(&id) {
             let details = format!("proposal {id} was acknowledged, then reported lost");
-            return Err(Violation::new("answers agree", details));
+            return Err(Violation::new("responses are consistent", details));
         }
         self.lost.insert(id, index);
         Ok(())
     }
 
-    /// How many were acknowledged.
+    /// Returns the number of acknowledged proposals.
     pub fn count(&self) -> u64 {
         self.kept.len() as u64
     }
 
-    /// Compares with what is committed in the end: `id_at` gives the proposal at an index, if one is there.
+    /// Checks the reported outcomes against the final committed log, which ends at index `last`.
+    /// `id_at` returns the proposal at an index, if any.
     ///
     /// # Errors
-    /// An acknowledged proposal is not there, or one that was reported lost is.
+    /// Returns a violation if an acknowledged proposal is missing from the log, or if the log
+    /// contains a proposal that was reported lost.
     pub fn check(&self, last: u64, id_at: impl Fn(u64) -> Option<u64>) -> Verdict {
         for (id, index) in &self.kept {
             let there = id_at(*index);
             if last < *index || there != Some(*id) {
                 let details =
-                    format!("proposal {id} was acknowledged at {index}, where {there:?} is");
-                return Err(Violation::new("acknowledged proposals are kept", details));
+                    format!("proposal {id} was acknowledged at index {index}, but the log has {there:?} there");
+                return Err(Violation::new("acknowledged proposals are durable", details));
             }
         }
         for index in 1..=last {
             if let Some(id) = id_at(index).filter(|id| self.lost.contains_key(id)) {
-                let details = format!("proposal {id} was reported lost and is at {index}");
-                return Err(Violation::new("lost proposals stay lost", details));
+                let details = format!("proposal {id} was reported lost, but is committed at index {index}");
+                return Err(Violation::new("lost proposals never commit", details));
             }
         }
         Ok(())

@@ -1,11 +1,11 @@
-//! State-machine safety: who has applied up to an index has the state that everybody has there, and got there step by
-//! step.
+//! Checks state machine safety: all peers have the same state at the same applied index, and each
+//! peer applies entries in order without gaps.
 
 use std::collections::BTreeMap;
 
 use super::{Verdict, Violation};
 
-/// Knows the state after each index, by its fingerprint, and how far each peer is.
+/// Tracks the state fingerprint at each index and the applied index of each peer.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
     states: BTreeMap<u64, u64>,
@@ -13,29 +13,30 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// `peer` starts, or has installed a snapshot, with the state `fingerprint` at `index`.
+    /// Records that `peer` started, or installed a snapshot, with state `fingerprint` at `index`.
     ///
     /// # Errors
-    /// Another peer has another state there.
+    /// Returns a violation if another peer had a different state at that index.
     pub fn starts(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
         self.peers.insert(peer, index);
         self.compare(peer, index, fingerprint)
     }
 
-    /// `peer` has applied the entry at `index` and now has the state `fingerprint`.
+    /// Records that `peer` applied the entry at `index`, resulting in state `fingerprint`.
     ///
     /// # Errors
-    /// It has left out or repeated an index, or another peer has another state there.
+    /// Returns a violation if the peer skipped or repeated an index, or if another peer had a
+    /// different state at that index.
     pub fn applies(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
         let before = self.peers.insert(peer, index);
         if before != Some(index.wrapping_sub(1)) {
-            let details = format!("peer {peer} applies {index} after {before:?}");
-            return Err(Violation::new("applied step by step", details));
+            let details = format!("peer {peer} applied index {index} after {before:?}");
+            return Err(Violation::new("entries are applied in order", details));
         }
         self.compare(peer, index, fingerprint)
     }
 
-    /// The state at `index`, if anybody was there.
+    /// Returns the state fingerprint at `index`, if any peer has reached it.
     pub fn state(&self, index: u64) -> Option<u64> {
         self.states.get(&index).copied()
     }
@@ -46,8 +47,8 @@ impl Applied {
             return Ok(());
         }
         let details =
-            format!("index {index}: peer {peer} has {fingerprint:016x}, others {first:016x}");
-        Err(Violation::new("equal states at equal indexes", details))
+            format!("state diverged at index {index}: peer {peer} has {fingerprint:016x}, other peers have {first:016x}");
+        Err(Violation::new("state machine safety", details))
     }
 }
 
@@ -62,7 +63,7 @@ mod tests {
         applied.starts(2, 0, 7).unwrap();
         applied.applies(1, 1, 8).unwrap();
         assert!(applied.clone().applies(2, 1, 9).is_err());
-        assert!(applied.starts(3, 1, 9).is_err(), "by snapshot as well");
+        assert!(applied.starts(3, 1, 9).is_err(), "a diverging snapshot should be detected too");
     }
 
     #[test]
@@ -72,6 +73,6 @@ mod tests {
         applied.applies(1, 5, 8).unwrap();
         assert!(applied.clone().applies(1, 5, 8).is_err());
         assert!(applied.clone().applies(1, 7, 8).is_err());
-        assert!(applied.applies(2, 1, 8).is_err(), "a peer that never started");
+        assert!(applied.applies(2, 1, 8).is_err(), "a peer should not apply before it starts");
     }
 }

@@ -1,45 +1,47 @@
-//! Committed entries: everybody has the same at each index, and every later leader has them all.
+//! Checks that all peers commit the same entry at each index, and that later leaders have all
+//! committed entries.
 //!
-//! An entry counts as committed from the moment when some peer says so. It was committed in that peer's term or
-//! before; so a leader of any later term must have it (leader completeness). A leader of an earlier term that shows
-//! up late need not.
+//! An entry counts as committed as soon as any peer reports it as committed. The commit happened in
+//! that peer's current term or earlier, so the leader of any later term must have the entry (leader
+//! completeness). A stale leader of an earlier term is not required to have it.
 
 use super::{Verdict, Violation};
 
-/// What is known of a committed entry.
+/// A committed entry as seen by the checker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
-    /// Stands for its content.
+    /// A hash of the entry's content.
     pub fingerprint: u64,
-    /// The lowest term in which a peer knew it to be committed.
+    /// The lowest term in which any peer reported the entry as committed.
     known_in: u64,
-    /// The peer that said so first.
+    /// The first peer that reported the entry as committed.
     first: u64,
 }
 
-/// The part of the log that can never change.
+/// The committed prefix of the log, which must never change.
 #[derive(Clone, Debug, Default)]
 pub struct Committed {
-    /// Where the log begins; what is before is no matter.
+    /// The index before the first tracked entry.
     before: u64,
-    /// The entry at index `i` lies at `i - before - 1`. Nothing is missing: peers commit in order.
+    /// The entry with index `i` is stored at `i - before - 1`. There are no gaps, because peers
+    /// commit in order.
     entries: Vec<Entry>,
 }
 
 impl Committed {
-    /// A log whose first entry comes after `before`.
+    /// Creates a checker for a log that starts at index `before + 1`.
     pub fn after(before: u64) -> Committed {
         Committed { before, entries: Vec::new() }
     }
 
-    /// The committed entry at `index`.
+    /// Returns the committed entry at `index`.
     pub fn at(&self, index: u64) -> Option<&Entry> {
         self.entries.get(self.place(index)?)
     }
 
-    /// The index of the last one.
+    /// Returns the index of the last committed entry.
     pub fn last(&self) -> u64 {
         self.before + self.entries.len() as u64
     }
@@ -48,15 +50,18 @@ impl Committed {
         usize::try_from(index.checked_sub(self.before + 1)?).ok()
     }
 
-    /// From `index` on nothing is committed any more: those who knew better are lost for good.
+    /// Forgets all entries from `index` on. This models the permanent loss of every replica that
+    /// had them.
     pub fn forget_from(&mut self, index: u64) {
         self.entries.truncate(self.place(index).unwrap_or_default());
     }
 
-    /// `peer`, in its term `known_in`, says that the entry at `index` with this term and content is committed.
+    /// Records that `peer`, while in term `known_in`, committed the entry with the given index,
+    /// term and fingerprint.
     ///
     /// # Errors
-    /// Somebody has said otherwise, or nobody has told of an entry before.
+    /// Returns a violation if a different entry was committed at that index, or if the commit
+    /// leaves a gap in the log.
     pub fn commit(
         &mut self,
         peer: u64,
@@ -71,24 +76,26 @@ impl Committed {
         }
         let last = self.last();
         let Some(entry) = self.place(index).and_then(|place| self.entries.get_mut(place)) else {
-            let details = format!("peer {peer} commits {index}, but only {last} are known");
-            return Err(Violation::new("committed in order", details));
+            let details = format!("peer {peer} committed index {index}, but the last known commit is {last}");
+            return Err(Violation::new("entries are committed in order", details));
         };
         entry.known_in = entry.known_in.min(known_in);
         if (entry.term, entry.fingerprint) == (term, fingerprint) {
             return Ok(());
         }
         let details = format!(
-            "index {index}: peer {} has term {} ({:016x}), peer {peer} term {term} ({fingerprint:016x})",
+            "conflicting commits at index {index}: peer {} has term {} ({:016x}), peer {peer} has term {term} ({fingerprint:016x})",
             entry.first, entry.term, entry.fingerprint
         );
-        Err(Violation::new("committed entries are equal", details))
+        Err(Violation::new("committed entries match", details))
     }
 
-    /// `peer` is leader in `term`; its log begins after `before` and `term_at` gives the terms of its entries.
+    /// Checks the log of `peer`, the leader in `term`. Its log starts after index `before`, and
+    /// `term_at` returns the term of each entry.
     ///
     /// # Errors
-    /// An entry that was committed in an earlier term is missing, or another one is in its place.
+    /// Returns a violation if an entry that was committed in an earlier term is missing or was
+    /// replaced.
     pub fn leads(
         &self,
         peer: u64,
@@ -103,11 +110,10 @@ impl Committed {
             let has = term_at(index);
             if has != Some(entry.term) {
                 let details = format!(
-                    "peer {peer}, leader in term {term}, has at index {index} {has:?}, and term {} was \
-                     committed there in term {} at the latest",
+                    "peer {peer}, the leader in term {term}, has term {has:?} at index {index}, but an entry of term {} was committed there by term {}",
                     entry.term, entry.known_in
                 );
-                return Err(Violation::new("leaders have all committed entries", details));
+                return Err(Violation::new("leader completeness", details));
             }
         }
         Ok(())
@@ -160,7 +166,8 @@ mod tests {
         committed.leads(2, 5, 0, log(&[1, 2, 4])).unwrap();
         assert!(committed.leads(2, 5, 0, log(&[1, 2])).is_err());
         assert!(committed.leads(2, 5, 0, log(&[1, 3, 4])).is_err());
-        // Before term 5 nobody needs the entry of term 4; what lies in a snapshot is not looked at.
+        // Only leaders from term 5 on need the entry committed in term 4. Entries covered by a
+        // snapshot are not checked.
         committed.leads(2, 4, 0, log(&[1, 2])).unwrap();
         committed.leads(2, 5, 2, log(&[9, 9, 4])).unwrap();
     }

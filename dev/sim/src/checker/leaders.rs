@@ -1,29 +1,29 @@
-//! Election safety: at most one leader a term.
+//! Checks election safety: there is at most one leader per term.
 
 use std::collections::BTreeMap;
 
 use super::{Verdict, Violation};
 
-/// Knows the leader of every term.
+/// Tracks the leader of each term.
 #[derive(Clone, Debug, Default)]
 pub struct Leaders {
     by_term: BTreeMap<u64, u64>,
 }
 
 impl Leaders {
-    /// `peer` is leader in `term`. May be told as often as one likes.
+    /// Records that `peer` is the leader in `term`. Repeated calls are allowed.
     ///
     /// # Errors
-    /// Another peer was leader in that term.
+    /// Returns a violation if another peer was the leader in that term.
     pub fn leads(&mut self, peer: u64, term: u64) -> Verdict {
         let first = *self.by_term.entry(term).or_insert(peer);
         if first == peer {
             return Ok(());
         }
-        Err(Violation::new("one leader a term", format!("term {term}: peers {first} and {peer}")))
+        Err(Violation::new("election safety", format!("peers {first} and {peer} were both leader in term {term}")))
     }
 
-    /// How many terms had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn elections(&self) -> u64 {
         self.by_term.len() as u64
     }

@@ -1,7 +1,9 @@
-//! What must hold, each property in its own file. A checker is told what happened and says when it cannot be.
+//! Checkers for Raft's safety properties, one per file. A checker is fed events and reports a
+//! violation when they are inconsistent.
 //!
-//! Checkers know no world and no Raft implementation: they see numbers of peers, terms, indexes, fingerprints and
-//! moments. So they can be tried with planted violations, and they judge every implementation alike.
+//! Checkers are independent of the simulated world and of the Raft implementation. They only see
+//! peer ids, terms, indexes, fingerprints and timestamps. They can therefore be unit tested with
+//! hand-made violations and reused for any implementation.
 
 pub mod acknowledged;
 pub mod applied;

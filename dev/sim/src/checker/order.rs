@@ -1,38 +1,41 @@
-//! The numbers of one peer keep their order: truncated <= applied <= committed <= last, while it runs and when it
-//! starts again; its term never falls; and a start finds everything that was reported durable.
+//! Checks the term and log indexes of a single peer.
+//!
+//! The invariant `truncated <= applied <= committed <= last` must hold both at runtime and after a
+//! restart. The term must never decrease while the peer runs. A restart must recover everything
+//! that was reported as durable.
 
 use super::{Verdict, Violation};
 
-/// The numbers of a peer at one moment.
+/// A peer's term, vote and log indexes at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Numbers {
-    /// The term.
+    /// The current term.
     pub term: u64,
-    /// Who has its vote in that term; 0 for nobody.
+    /// The peer voted for in this term, or 0 for none.
     pub vote: u64,
-    /// The index up to which its log was cut off at the front.
+    /// The index up to which the log was compacted.
     pub truncated: u64,
-    /// The index of the last entry that it applied.
+    /// The applied index.
     pub applied: u64,
-    /// The index of the last entry that it knows to be committed.
+    /// The commit index.
     pub committed: u64,
-    /// The index of its last entry.
+    /// The index of the last log entry.
     pub last: u64,
 }
 
-/// Follows the numbers of one peer over its starts.
+/// Tracks one peer's term and indexes across restarts.
 #[derive(Clone, Debug, Default)]
 pub struct Order {
     now: Numbers,
-    /// What a start must find: these were reported durable.
+    /// The state last reported as durable, which a restart must recover.
     durable: Numbers,
 }
 
 impl Order {
-    /// The peer is at `numbers`.
+    /// Records the peer's current term and indexes.
     ///
     /// # Errors
-    /// They are out of order, or one that only grows has fallen.
+    /// Returns a violation if the indexes are out of order, or if a monotonic value has decreased.
     pub fn is_at(&mut self, peer: u64, numbers: Numbers) -> Verdict {
         self.ordered(peer, numbers)?;
         let before = self.now;
@@ -42,26 +45,26 @@ impl Order {
             || numbers.truncated < before.truncated;
         self.now = numbers;
         if fallen {
-            let details = format!("peer {peer} was at {before:?} and is at {numbers:?}");
-            return Err(Violation::new("numbers only grow", details));
+            let details = format!("peer {peer} regressed from {before:?} to {numbers:?}");
+            return Err(Violation::new("term and indexes are monotonic", details));
         }
         Ok(())
     }
 
-    /// `durable` was reported durable to the peer's core.
+    /// Records the state that was reported as durable to the peer's core.
     pub fn is_durable(&mut self, durable: Numbers) {
         self.durable = durable;
     }
 
-    /// What a start must find.
+    /// Returns the state that a restart must recover.
     pub fn durable(&self) -> Numbers {
         self.durable
     }
 
-    /// The peer starts with `numbers` from its disk.
+    /// Records that the peer restarted with `indexes` recovered from its disk.
     ///
     /// # Errors
-    /// They are out of order, or less than what was durable.
+    /// Returns a violation if the indexes are out of order, or if durable state was lost.
     pub fn starts(&mut self, peer: u64, numbers: Numbers) -> Verdict {
         self.ordered(peer, numbers)?;
         let durable = self.durable;
@@ -71,8 +74,8 @@ impl Order {
             || numbers.truncated < durable.truncated;
         self.now = numbers;
         if lost {
-            let details = format!("peer {peer} had {durable:?} and starts with {numbers:?}");
-            return Err(Violation::new("a start finds what was durable", details));
+            let details = format!("peer {peer} persisted {durable:?} but restarted with {numbers:?}");
+            return Err(Violation::new("restart recovers durable state", details));
         }
         Ok(())
     }
@@ -119,7 +122,7 @@ mod tests {
             order.is_at(1, GOOD).unwrap();
             assert!(order.is_at(1, bad).is_err(), "{bad:?}");
         }
-        // A follower's log may become shorter, a restart may begin at an older state.
+        // A follower may truncate its log, and a restart may resume from an older applied index.
         let mut order = Order::default();
         order.is_at(1, GOOD).unwrap();
         order.is_at(1, Numbers { last: 3, ..GOOD }).unwrap();

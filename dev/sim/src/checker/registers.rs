@@ -1,86 +1,93 @@
-//! Linearizability of registers that a log drives. Its order of writes is known, and every answer shows a place of it: that of the
-//! write, or of the value that was read.
+//! Checks linearizability of registers that are backed by a replicated log.
 //!
-//! If nothing that was shown before an operation began lies after it, and a write is at a place of its own, the log's order
-//! explains every answer.
+//! The log fixes the order of writes, so no search is needed. Every response reveals a log
+//! position: that of the write itself, or that of the value that was read. The history is
+//! linearizable if each read returns a value at or after the highest position observed before the
+//! read began, and each write commits strictly after the highest position observed before the write
+//! began.
 
 use std::collections::BTreeMap;
 
 use super::{Verdict, Violation};
 
-/// Registers, and what clients were told of them.
+/// Tracks the operations on a set of registers and the responses to them.
 #[derive(Clone, Debug, Default)]
 pub struct Registers {
-    /// The last place that answers have shown, by register. Each began empty, at place 0.
+    /// The highest log position observed in any response, per register. Registers start out empty,
+    /// at position 0.
     shown: BTreeMap<u64, u64>,
-    /// Writes that may still be committed, by their values: their registers, and what was shown when they began.
+    /// Pending writes by value. Each has its register and the position that had been observed when
+    /// it began.
     writes: BTreeMap<u64, (u64, u64)>,
-    /// The same of reads that wait for their answers.
+    /// Pending reads by id. Each has its register and the position that had been observed when it
+    /// began.
     reads: BTreeMap<u64, (u64, u64)>,
-    /// The register and the place of every committed value.
+    /// The register and log position of each committed value.
     places: BTreeMap<u64, (u64, u64)>,
     answers: u64,
 }
 
 impl Registers {
-    /// A write of `value` (not 0, never written before) begins.
+    /// Records the start of a write. `value` must be unique and non-zero.
     pub fn write_begins(&mut self, register: u64, value: u64) {
         self.writes.insert(value, (register, self.shown(register)));
     }
 
-    /// Read `id` begins.
+    /// Records the start of read `id`.
     pub fn read_begins(&mut self, register: u64, id: u64) {
         self.reads.insert(id, (register, self.shown(register)));
     }
 
-    /// The write of `value` will never happen.
+    /// Records that the write of `value` definitely failed.
     pub fn write_failed(&mut self, value: u64) {
         self.writes.remove(&value);
     }
 
-    /// Nobody answers read `id`.
+    /// Records that read `id` will not get a response.
     pub fn read_failed(&mut self, id: u64) {
         self.reads.remove(&id);
     }
 
-    /// The write of `value` is committed at `place`.
+    /// Records that the write of `value` was committed at `position`.
     ///
     /// # Errors
-    /// Nobody has asked for it, or what follows it was shown before it began.
+    /// Returns a violation if no such write is pending, or if that position or a later one was
+    /// observed before the write began.
     pub fn committed(&mut self, value: u64, place: u64) -> Verdict {
         let Some((register, shown)) = self.writes.remove(&value) else {
-            let details = format!("value {value} at {place} is nobody's, or was said to be lost");
-            return Err(Violation::new("what is committed was asked for", details));
+            let details = format!("value {value} at position {place} was never written or was reported lost");
+            return Err(Violation::new("committed writes were requested", details));
         };
         self.places.insert(value, (register, place));
         if shown < place {
             return Ok(());
         }
-        let details = format!("value {value} is at {place}, and {shown} was shown before it began");
+        let details = format!("value {value} was committed at position {place}, but position {shown} was observed before the write began");
         Err(Violation::new("writes are linearizable", details))
     }
 
-    /// The write of `value` was acknowledged.
+    /// Records that the write of `value` was acknowledged.
     pub fn written(&mut self, value: u64) {
         if let Some(&(register, place)) = self.places.get(&value) {
             self.shows(register, place);
         }
     }
 
-    /// Read `id` was answered with `value`; 0 for the empty register.
+    /// Records that read `id` returned `value`, where 0 means that the register was empty.
     ///
     /// # Errors
-    /// The value was never there, or another one has followed it that was shown before the read began.
+    /// Returns a violation if the value was never committed to this register, or if a newer value
+    /// was observed before the read began.
     pub fn read(&mut self, id: u64, value: u64) -> Verdict {
         let Some((register, shown)) = self.reads.remove(&id) else { return Ok(()) };
         let found = if value == 0 { Some(&(register, 0)) } else { self.places.get(&value) };
         let Some(&(_, place)) = found.filter(|(written, _)| *written == register) else {
             let details = format!("value {value} of register {register} was never committed");
-            return Err(Violation::new("reads give written values", details));
+            return Err(Violation::new("reads return written values", details));
         };
         if place < shown {
             let details = format!(
-                "register {register} had value {value} of {place}, and {shown} was shown before"
+                "stale read of register {register}: got value {value} from position {place}, but position {shown} was already observed"
             );
             return Err(Violation::new("reads are linearizable", details));
         }
@@ -88,7 +95,7 @@ impl Registers {
         Ok(())
     }
 
-    /// How many operations were answered.
+    /// Returns the number of completed operations.
     pub fn answers(&self) -> u64 {
         self.answers
     }
@@ -108,7 +115,8 @@ impl Registers {
 mod tests {
     use super::*;
 
-    /// Values 1 and 2 lie in register 7, at places 10 and 20. Only the first write was acknowledged.
+    /// Commits values 1 and 2 to register 7, at positions 10 and 20. Only the first write is
+    /// acknowledged.
     fn written() -> Registers {
         let mut registers = Registers::default();
         for value in [1, 2] {
@@ -141,7 +149,7 @@ mod tests {
         assert!(reads(&mut written(), 3).is_err());
         let mut registers = written();
         registers.read_begins(8, 0);
-        assert!(registers.read(0, 2).is_err(), "it is another register's");
+        assert!(registers.read(0, 2).is_err(), "value belongs to another register");
     }
 
     #[test]

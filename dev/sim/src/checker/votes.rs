@@ -1,30 +1,31 @@
-//! A peer gives its vote of a term to one candidate, whatever happens to it in between.
+//! Checks that a peer votes for at most one candidate per term, even across restarts.
 //!
-//! What counts is what others have seen: a vote that left the peer. That a restart has forgotten it shows when a
-//! second one leaves.
+//! Only votes that were sent to another peer count. If a restart loses a vote, the checker notices
+//! when the peer sends a second one.
 
 use std::collections::BTreeMap;
 
 use super::{Verdict, Violation};
 
-/// Knows every vote that was given.
+/// Tracks every vote that was sent.
 #[derive(Clone, Debug, Default)]
 pub struct Votes {
     given: BTreeMap<(u64, u64), u64>,
 }
 
 impl Votes {
-    /// `peer` has told somebody that its vote in `term` is for `candidate` (itself, when it asks for votes).
+    /// Records that `peer` sent a vote for `candidate` in `term`. A vote request counts as a vote
+    /// for the sender.
     ///
     /// # Errors
-    /// It had given it to another one.
+    /// Returns a violation if the peer already voted for a different candidate in that term.
     pub fn given(&mut self, peer: u64, term: u64, candidate: u64) -> Verdict {
         let first = *self.given.entry((peer, term)).or_insert(candidate);
         if first == candidate {
             return Ok(());
         }
-        let details = format!("peer {peer}, term {term}: for {first} and for {candidate}");
-        Err(Violation::new("one vote a term", details))
+        let details = format!("peer {peer} voted for both {first} and {candidate} in term {term}");
+        Err(Violation::new("one vote per term", details))
     }
 }
 

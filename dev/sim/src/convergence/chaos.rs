@@ -1,7 +1,7 @@
-//! What happens to a cluster.
+//! Faults and admin operations for the modelled cluster.
 //!
-//! No fault destroys a majority: a machine dies only if every region keeps one without it. So whenever a region has
-//! lost its majority, somebody took it away.
+//! No fault destroys a quorum: a machine is only killed if every region keeps its quorum without
+//! it. A region that loses its quorum therefore indicates a scheduler bug.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const MACHINES_MAX: usize = 7;
 const REGIONS_MAX: usize = 24;
 
 impl Cluster {
-    /// One thing happens.
+    /// Injects one random fault or admin operation.
     pub(crate) fn chaos(&mut self) {
         match self.rng.range(0..33) {
             0..=3 => self.join(),
@@ -34,11 +34,12 @@ impl Cluster {
             24..=25 => self.burn_ids(),
             26 => self.forget(),
             27 | 32 => self.squeeze(),
-            other => unreachable!("{other} is drawn"),
+            other => unreachable!("random choice {other} is out of range"),
         }
     }
 
-    /// An end to all of that: there are enough stores, and whoever is away for good stays so.
+    /// Ends the chaos phase. Heals partitions and adds stores until there are enough. Permanently
+    /// failed machines stay down.
     pub(crate) fn calm_down(&mut self) {
         for machine in self.machines.values_mut() {
             machine.cut_off_until = self.now;
@@ -53,7 +54,7 @@ impl Cluster {
         self.scheduler().get_store(id).ok().map(|answer| answer.value.store.state)
     }
 
-    /// Stores that are up and alive.
+    /// Returns the stores that are in the `Up` state and whose machine is alive.
     pub(crate) fn in_service(&self) -> Vec<StoreId> {
         let up = |id: &StoreId| self.state(*id) == Some(StoreState::Up);
         let alive = self.machines.iter().filter(|(_, machine)| machine.is_alive());
@@ -81,7 +82,7 @@ impl Cluster {
     fn join_surely(&mut self) {
         let Answer { value, after } = self.ask(|core, _| core.alloc_id(1)).unwrap();
         let id = StoreId(value.first);
-        // A store waits for its id.
+        // A store cannot start until its id is durable.
         if !self.is_durable(after) {
             self.make_durable();
         }
@@ -104,7 +105,7 @@ impl Cluster {
         }
     }
 
-    /// Whether every region keeps its majority without these machines.
+    /// Returns true if every region would keep its quorum without `stores`.
     fn can_do_without(&self, stores: &[StoreId]) -> bool {
         self.groups.values().all(|group| {
             group
@@ -149,7 +150,7 @@ impl Cluster {
         }
     }
 
-    /// A machine is well, but the scheduler does not hear of it for a while.
+    /// Partitions a healthy machine from the scheduler for a while.
     fn cut_off(&mut self) {
         let all: Vec<StoreId> = self.machines.keys().copied().collect();
         if let Some(id) = self.pick(&all) {
@@ -189,7 +190,7 @@ impl Cluster {
         }
     }
 
-    /// Somebody else changes a region.
+    /// Adds a learner to a region without involving the scheduler.
     fn meddle(&mut self) {
         let id = self.pick_region();
         let (in_service, now) = (self.in_service(), self.now);
@@ -218,7 +219,8 @@ impl Cluster {
         let _ = self.ask(|core, _| core.alloc_id(count)).unwrap();
     }
 
-    /// The scheduler stops before the ids that it uses for what has just come are durable.
+    /// Exhausts the id window, stalls the disk and crashes the scheduler, so that the ids it
+    /// allocates for the new store's peers are not yet durable.
     fn crash_with_new_ids(&mut self) {
         self.join();
         let id = self.ask(|core, _| core.alloc_id(1)).unwrap().value.last;
@@ -237,12 +239,13 @@ impl Cluster {
         let gone = self.ask(|core, _| core.forget_tombstones()).unwrap().value;
         for id in gone {
             let store = Store { id, address: "again".into(), ..Store::default() };
-            assert!(self.ask(|core, _| core.put_store(store)).is_err(), "store {id} is back");
+            assert!(self.ask(|core, _| core.put_store(store)).is_err(), "tombstone store {id} was able to register again");
         }
     }
 
-    /// The worst that may happen at once: of five replicas two are silent and one is on its way out, and then two are
-    /// too many.
+    /// Sets up the worst case for replica removal. Of a region's five replicas, two are
+    /// disconnected and a third is being decommissioned. The replica count is then lowered to
+    /// three.
     pub(crate) fn squeeze(&mut self) {
         let full = |group: &Group| group.voters() == 5;
         let Some(group) = self.groups.values().find(|group| full(group)) else {
@@ -250,7 +253,7 @@ impl Cluster {
             (0..missing).for_each(|_| self.join_surely());
             self.set_max_replicas(5);
             self.make_durable();
-            // Until then there may be five of them.
+            // Retry later, when a region may have five voters.
             self.after(4 * MINUTE, Event::Squeeze);
             return;
         };
@@ -267,7 +270,7 @@ impl Cluster {
             if self.state(c) == Some(StoreState::Up) {
                 let _ = self.ask(|core, _| core.remove_store(c)).unwrap();
             }
-            // They are seen to be silent, but do not count as down.
+            // Wait until the two stores are considered disconnected, but not yet down.
             self.let_pass(40 * SECOND);
             self.set_max_replicas(3);
             self.make_durable();

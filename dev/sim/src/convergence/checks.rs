@@ -1,4 +1,5 @@
-//! What must hold: in each order, at each tick, and in the end.
+//! Invariants of the scheduler, checked for each operator step, on each tick and at the end of a
+//! run.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,18 +14,19 @@ use super::{
     group::Group,
 };
 
-/// How long after a fault the scheduler may not know of it: two heartbeats, and what is under way.
+/// How long the scheduler may be unaware of a fault: two heartbeat intervals plus the network
+/// delay.
 const GRACE: Duration = Duration::from_secs(25);
 
 impl Cluster {
-    /// An id is used for one thing only.
+    /// Records what `id` is used for, and asserts that it is not used for anything else.
     pub(crate) fn use_id(&mut self, id: u64, what: String) {
         if let Some(other) = self.used_ids.insert(id, what.clone()) {
-            assert_eq!(other, what, "id {id} is used twice");
+            assert_eq!(other, what, "id {id} was allocated twice");
         }
     }
 
-    /// The ids in an answer that leaves the scheduler.
+    /// Records the ids in an outgoing scheduler response.
     pub(crate) fn note_ids(&mut self, event: &Event) {
         match event {
             Event::Order(order) => {
@@ -46,21 +48,21 @@ impl Cluster {
         }
     }
 
-    /// An order must do no harm when it is done right now.
+    /// Asserts that an operator step would be safe if it were executed now.
     pub(crate) fn check_order(&mut self, order: &Order) {
         if let Instruction::TransferLeader { to } = &order.instruction {
             let is_dead = self.machines[&to.store_id].has_hung_up;
-            assert!(!is_dead, "leadership is offered to the dead: {order:?}");
+            assert!(!is_dead, "leader transfer to a dead store: {order:?}");
         }
         let Some(group) = self.groups.get(&order.region) else { return };
         if group.info.region.epoch != order.epoch {
-            return; // The leader will ignore it.
+            return; // The leader ignores steps with a stale epoch.
         }
         let mut changed = group.clone();
         if testing::execute(&mut changed.info, &order.instruction, false).is_err() {
             if let Instruction::ChangePeer(PeerChange { kind, peer }) = order.instruction {
                 let leads = order.leader.id == peer.id;
-                assert!(!leads || kind != PeerChangeKind::Remove, "a leader is removed: {order:?}");
+                assert!(!leads || kind != PeerChangeKind::Remove, "step removes the leader: {order:?}");
             }
             return;
         }
@@ -69,7 +71,7 @@ impl Cluster {
             let voted =
                 group.peers().iter().any(|old| old.id == peer.id && old.role != PeerRole::Learner);
             let has_data = group.had_data.contains(&peer.id);
-            assert!(!votes || voted || has_data, "a peer without data votes: {order:?}, {group:?}");
+            assert!(!votes || voted || has_data, "step promotes a peer that has no data: {order:?}, {group:?}");
         }
         let voters = |group: &Group| {
             group.peers().iter().filter(|peer| peer.role != PeerRole::Learner).count()
@@ -77,7 +79,7 @@ impl Cluster {
         if voters(&changed) < voters(group) && !group.is_joint() {
             let former = self.former_replicas.iter().filter(|(_, until)| self.now < *until);
             let least = former.map(|(max, _)| *max).chain([self.max_replicas]).min().unwrap();
-            assert!(least < voters(group), "no voter is to spare: {order:?}, {group:?}");
+            assert!(least < voters(group), "step leaves too few voters: {order:?}, {group:?}");
         }
         let seems_there = |peer: &Peer| {
             let recently = |since: Duration| self.now - since < GRACE;
@@ -87,10 +89,11 @@ impl Cluster {
         };
         let had = group.has_majority(seems_there);
         let has = changed.has_majority(seems_there);
-        assert!(!had || has, "a majority is taken away: {order:?}, {group:?}");
+        assert!(!had || has, "step costs the region its quorum: {order:?}, {group:?}");
     }
 
-    /// After a report nobody goes on with what was planned for another state of the region.
+    /// Asserts that a running operator is cancelled when a heartbeat shows that its region was
+    /// split or externally reconfigured.
     pub(crate) fn check_operator_after(
         &self,
         before: Option<OperatorInfo>,
@@ -107,7 +110,7 @@ impl Cluster {
         }
         let after = self.scheduler().operator(report.region.id).unwrap().value;
         let goes_on = after.status == Status::Running && after.steps == before.steps;
-        assert!(!goes_on, "an operator goes on in a region that others changed: {after:?}");
+        assert!(!goes_on, "operator kept running after its region changed: {after:?}");
     }
 
     pub(crate) fn check_every_tick(&mut self) {
@@ -116,7 +119,7 @@ impl Cluster {
         self.check_stores();
     }
 
-    /// No region shares keys with another, and none goes back.
+    /// Asserts that the scheduler's regions do not overlap and that their epochs never regress.
     fn check_tree(&mut self) {
         let regions = self.scheduler().scan_regions(&KeyRange::all(), 0).unwrap().value;
         for pair in regions.windows(2) {
@@ -128,17 +131,17 @@ impl Cluster {
             let epoch = info.region.epoch;
             let known = self.known_epochs.entry(info.region.id).or_insert(epoch);
             let goes_on = known.version <= epoch.version && known.conf_ver <= epoch.conf_ver;
-            assert!(goes_on, "region {} goes back from {known} to {epoch}", info.region.id);
+            assert!(goes_on, "epoch of region {} regressed from {known} to {epoch}", info.region.id);
             *known = epoch;
         }
-        // Without merges the version of a key's region only grows.
+        // Without merges, the version of the region that contains a key never decreases.
         for group in self.groups.values() {
             let key = &group.info.region.range.start;
             let Some(found) = self.scheduler().get_region(key).unwrap().value else { continue };
             let version = found.region.epoch.version;
-            assert!(version <= group.info.region.epoch.version, "{found:?} is not true yet");
+            assert!(version <= group.info.region.epoch.version, "scheduler's version is ahead of the region: {found:?}");
             let known = self.known_versions.entry(key.clone()).or_insert(version);
-            assert!(*known <= version, "a key goes back from version {known} to {found:?}");
+            assert!(*known <= version, "region version for a key regressed from {known} to {found:?}");
             *known = version;
         }
     }
@@ -159,11 +162,12 @@ impl Cluster {
         }
         for (store, count) in adding {
             let limit = self.config.store_add_limit;
-            assert!(count <= limit, "{count} peers are on their way to store {store}");
+            assert!(count <= limit, "add limit exceeded: {count} peers are being added to store {store}");
         }
     }
 
-    /// A store is given up when it was silent for long. Judged when that is decided.
+    /// Asserts that a replica is only replaced as down after its store has missed heartbeats for
+    /// long enough. Each operator is checked once, when it first appears.
     fn check_replacement(&mut self, operator: &OperatorInfo) {
         let (Some(Step::AddLearner { peer: new }), Some(Step::RemovePeer { peer: gone })) =
             (operator.steps.first(), operator.steps.last())
@@ -176,10 +180,11 @@ impl Cluster {
         let machine = &self.machines[&gone.store_id];
         let silence = self.now - machine.missed_since(self.now).min(machine.heard);
         let is_gone = self.state(gone.store_id) == Some(StoreState::Tombstone);
-        assert!(is_gone || DOWN <= silence + SECOND, "given up after {silence:?}: {operator:?}");
+        assert!(is_gone || DOWN <= silence + SECOND, "replica replaced after only {silence:?} without heartbeats: {operator:?}");
     }
 
-    /// Of too many peers those go first that are not there. Judged when the removal is decided.
+    /// Asserts that dead peers are removed first when a region has too many replicas. Each operator
+    /// is checked once, when it first appears.
     fn check_removal(&mut self, operator: &OperatorInfo) {
         let Some(&Step::RemovePeer { peer: gone }) = operator.steps.last() else { return };
         if !self.judged.insert(gone.id) {
@@ -199,11 +204,11 @@ impl Cluster {
             && self.state(gone.store_id) == Some(StoreState::Up);
         assert!(
             dead.is_empty() || !was_there,
-            "{dead:?} are dead, and another is removed: {operator:?}"
+            "healthy peer removed while {dead:?} are dead: {operator:?}"
         );
     }
 
-    /// A store that is gone for good holds nothing.
+    /// Asserts that tombstone stores have no peers.
     fn check_stores(&mut self) {
         for &id in self.machines.keys() {
             if self.state(id) != Some(StoreState::Tombstone) {
@@ -212,35 +217,35 @@ impl Cluster {
             for group in self.groups.values() {
                 let Some(peer) = group.info.region.peer_on(id) else { continue };
                 let age = self.now - group.born[&peer.id];
-                assert!(age < GRACE, "store {id} was buried with {peer:?} in {group:?}");
+                assert!(age < GRACE, "tombstone store {id} still has {peer:?} in {group:?}");
             }
         }
     }
 
-    /// What is not yet as it should be.
+    /// Returns the reason why the cluster has not converged, or `None` if it has.
     pub(crate) fn unsettled(&self) -> Option<String> {
         let in_service = self.in_service();
         for group in self.groups.values() {
             let region = &group.info.region;
             if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) {
                 return Some(format!(
-                    "region {} has other peers than voters: {group:?}",
+                    "region {} has non-voter peers: {group:?}",
                     region.id
                 ));
             }
             if region.peers.len() != self.max_replicas {
                 return Some(format!(
-                    "region {} has not {}: {group:?}",
+                    "region {} does not have {} replicas: {group:?}",
                     region.id, self.max_replicas
                 ));
             }
             if let Some(peer) =
                 region.peers.iter().find(|peer| !in_service.contains(&peer.store_id))
             {
-                return Some(format!("region {} has {peer:?}, which is not in service", region.id));
+                return Some(format!("region {} has {peer:?} on a store that is not in service", region.id));
             }
             if !region.peers.iter().all(|peer| group.has_data(peer.id)) {
-                return Some(format!("region {} has peers that lag behind", region.id));
+                return Some(format!("region {} has lagging peers", region.id));
             }
             let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
             let as_it_is = |known: &RegionInfo| {
@@ -248,20 +253,20 @@ impl Cluster {
                 (&known.region, known.leader, known.approximate_size) == (region, leader, size)
             };
             if !known.is_some_and(|known| as_it_is(&known)) {
-                return Some(format!("region {} is not known as it is: {group:?}", region.id));
+                return Some(format!("scheduler's view of region {} is stale: {group:?}", region.id));
             }
         }
         let leaving = self.machines.keys().find(|id| self.state(**id) == Some(StoreState::Offline));
         if let Some(id) = leaving {
-            return Some(format!("store {id} is still on its way out"));
+            return Some(format!("store {id} is still being decommissioned"));
         }
         if let Some(operator) = self.scheduler().operators().value.first() {
-            return Some(format!("{operator:?} is running"));
+            return Some(format!("{operator:?} is still running"));
         }
         self.unbalanced(&in_service)
     }
 
-    /// A move that the rules of balance ask for.
+    /// Describes a peer move or leader transfer that the balancing rules still require, if any.
     fn unbalanced(&self, in_service: &[StoreId]) -> Option<String> {
         const REGION_WEIGHT_MIN: u64 = types::limits::REGION_WEIGHT_MIN;
         let weight = |group: &Group| group.info.approximate_size.max(REGION_WEIGHT_MIN);
@@ -282,12 +287,12 @@ impl Cluster {
                         && on_to.is_none()
                         && held(to) + 2 * weight(group) < held(from)
                     {
-                        return Some(format!("region {} should go from {from} to {to}", region.id));
+                        return Some(format!("region {} should move from store {from} to store {to}", region.id));
                     }
                     let leads = group.info.leader.is_some_and(|leader| leader.store_id == from);
                     let tolerance = self.config.leader_tolerance;
                     if leads && on_to.is_some() && led(to) + 2 * tolerance <= led(from) {
-                        return Some(format!("region {} should be led by {to}", region.id));
+                        return Some(format!("region {} should have its leader on store {to}", region.id));
                     }
                 }
             }
@@ -295,7 +300,7 @@ impl Cluster {
         None
     }
 
-    /// The scheduler knows the cluster as it is.
+    /// Asserts that the scheduler's view of the regions matches the model.
     pub(crate) fn check_picture(&self) {
         let known = self.scheduler().scan_regions(&KeyRange::all(), 0).unwrap().value;
         let known: BTreeMap<RegionId, _> =
@@ -305,6 +310,6 @@ impl Cluster {
             .iter()
             .map(|(id, group)| (*id, (group.info.region.clone(), group.info.leader)))
             .collect();
-        assert_eq!(known, real, "the picture is wrong");
+        assert_eq!(known, real, "scheduler's cluster view differs from the model");
     }
 }

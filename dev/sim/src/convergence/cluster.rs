@@ -1,5 +1,6 @@
-//! The cluster around the scheduler: machines, regions as they really are, and a network that loses and delays. Only the
-//! scheduler is real; it lives on the one machine of this world.
+//! A model of the cluster around the scheduler: the stores, the true state of the regions, and a
+//! network that drops and delays messages. Only the scheduler is real, and it runs on the world's
+//! only machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,28 +30,30 @@ use crate::{
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
-/// When a store counts as down here.
+/// The time without heartbeats after which a store is considered down.
 pub(crate) const DOWN: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 const CLUSTER: ClusterId = ClusterId(7);
 
-/// A store as it really is.
+/// The true state of a store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Machine {
     pub(crate) died: Option<Duration>,
-    /// When it died first, if it was not back for long since: reports of that may still be under way.
+    /// The start of the current outage. Brief recoveries do not reset it, because reports of the
+    /// outage may still be in flight.
     missed_since: Option<Duration>,
     back_since: Duration,
-    /// Until when nothing passes between it and the scheduler.
+    /// The store is partitioned from the scheduler until this time.
     pub(crate) cut_off_until: Duration,
-    /// When the scheduler last heard of it.
+    /// When the scheduler last received a heartbeat from the store.
     pub(crate) heard: Duration,
-    /// The scheduler was told that its stream has ended, and has not heard of it since.
+    /// Whether the scheduler saw the store's heartbeat stream close and has had no heartbeat since.
     pub(crate) has_hung_up: bool,
 }
 
 impl Machine {
-    /// Since when it may be missed; far away if it is not.
+    /// Returns the earliest time since which the scheduler may consider the store missing, or `now`
+    /// if it is healthy.
     pub(crate) fn missed_since(&self, now: Duration) -> Duration {
         let is_back = self.is_alive() && self.back_since + 90 * SECOND < now;
         self.missed_since.filter(|_| !is_back).unwrap_or(now)
@@ -61,7 +64,7 @@ impl Machine {
     }
 }
 
-/// What happens next.
+/// A scheduled event in the modelled cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Tick,
@@ -84,28 +87,28 @@ pub(crate) enum Event {
 /// The scheduler's machine.
 const SCHEDULER: usize = 0;
 
-/// A cluster of which only the scheduler is real.
+/// A modelled cluster with a real scheduler.
 pub(crate) struct Cluster {
     pub(super) world: World<Member>,
     pub(crate) rng: Rng,
     pub(crate) now: Duration,
     pub(crate) max_replicas: usize,
-    /// What it was before, and until when operators may go on with that.
+    /// Earlier replica counts, each with the time until which running operators may still use it.
     pub(crate) former_replicas: Vec<(usize, Duration)>,
     pub(crate) machines: BTreeMap<StoreId, Machine>,
     pub(crate) groups: BTreeMap<RegionId, Group>,
-    /// Ids that were used, and for what.
+    /// All ids in use, each with a description of its owner.
     pub(crate) used_ids: BTreeMap<u64, String>,
-    /// The epoch up to which each region was known.
+    /// The highest epoch that the scheduler has reported for each region.
     pub(crate) known_epochs: BTreeMap<RegionId, RegionEpoch>,
-    /// The version up to which the region of a key was known.
+    /// The highest region version that the scheduler has reported for each start key.
     pub(crate) known_versions: BTreeMap<Bytes, u64>,
-    /// Peers whose removal was decided.
+    /// Peers whose replacement or removal operator has already been checked.
     pub(crate) judged: BTreeSet<PeerId>,
-    /// Peers that somebody else has put somewhere.
+    /// Peers that were added without involving the scheduler.
     pub(crate) meddled: BTreeSet<PeerId>,
     pub(crate) config: ScheduleConfig,
-    /// Machines that are dead and will be back.
+    /// The number of dead machines that are scheduled to restart.
     pub(super) returning: usize,
     loss: f64,
     delay: Duration,
@@ -151,18 +154,18 @@ impl Cluster {
         cluster
     }
 
-    /// The core, to look at.
+    /// Returns the scheduler core for inspection.
     pub(crate) fn scheduler(&self) -> &Scheduler {
-        self.world.process(SCHEDULER).expect("the scheduler runs").0.core()
+        self.world.process(SCHEDULER).expect("scheduler should be running").0.core()
     }
 
-    /// Does something with the core.
+    /// Calls `act` on the scheduler core.
     pub(crate) fn ask<T>(&mut self, act: impl FnOnce(&mut Scheduler, Now) -> T) -> T {
         let asked = self.world.with(SCHEDULER, |member, context| member.0.act(context, act));
-        asked.expect("the scheduler runs").expect("the disk works")
+        asked.expect("scheduler should be running").expect("disk I/O should succeed")
     }
 
-    /// The first id that is not covered by what was recorded.
+    /// Returns the first id beyond the recorded id window.
     pub(crate) fn id_window_end(&self) -> u64 {
         let window = |record: Record| match record {
             Record::IdWindow { end } => Some(end),
@@ -181,7 +184,7 @@ impl Cluster {
         );
         let now = machine::now(self.world.monotonic(SCHEDULER), self.world.wall(SCHEDULER));
         let process = SchedulerProcess::open(self.world.disk(SCHEDULER), settings, now);
-        let member = Member(process.expect("a crash damages nothing durable"));
+        let member = Member(process.expect("scheduler should recover after a crash"));
         self.world.start(SCHEDULER, member, Input::Synced);
     }
 
@@ -217,7 +220,7 @@ impl Cluster {
         self.rng.range(0..40) * MIB
     }
 
-    /// Lets time pass, and everything happen that is due.
+    /// Advances virtual time by `time`, handling all events that become due.
     pub(crate) fn let_pass(&mut self, time: Duration) {
         let end = self.now + time;
         while self.world.next_time().is_some_and(|time| Duration::from_micros(time) <= end) {
@@ -227,7 +230,7 @@ impl Cluster {
         }
     }
 
-    /// Whether everything is as it should be, and nobody is on the way back who could change that.
+    /// Returns true if the cluster has converged and no machine restart is pending.
     pub(super) fn is_settled(&self) -> bool {
         self.returning == 0 && self.unsettled().is_none()
     }
@@ -257,7 +260,7 @@ impl Cluster {
             Event::StoreReport(stats) => {
                 let machine = self.machines.get_mut(&stats.store_id).unwrap();
                 (machine.heard, machine.has_hung_up) = (self.now, false);
-                // A tombstone is told so.
+                // Heartbeats from tombstone stores are rejected, so ignore errors.
                 let _ = self.ask(|core, now| core.store_heartbeat(now, stats));
             }
             Event::RegionReport(report) => self.on_region_report(*report),
@@ -267,7 +270,7 @@ impl Cluster {
             Event::Split(region, ids) => self.split(&region, &ids),
             Event::SplitReport(regions) => {
                 let answer = self.ask(|core, _| core.report_batch_split(regions));
-                assert!(answer.is_ok(), "a split is refused: {answer:?}");
+                assert!(answer.is_ok(), "split report was rejected: {answer:?}");
             }
             Event::Return(id) => self.return_machine(id),
             Event::Crash => self.crash_scheduler(),
@@ -293,10 +296,10 @@ impl Cluster {
         self.after(SECOND, Event::Tick);
     }
 
-    /// Waits for the disk.
+    /// Flushes the scheduler's pending writes and sends the responses that were waiting for them.
     pub(crate) fn make_durable(&mut self) {
         let flushed = self.world.with(SCHEDULER, |member, context| member.0.flush(context));
-        flushed.expect("the scheduler runs").expect("the disk works");
+        flushed.expect("scheduler should be running").expect("disk I/O should succeed");
         self.release();
     }
 
@@ -304,7 +307,7 @@ impl Cluster {
         self.world.process(SCHEDULER).is_some_and(|member| member.0.is_durable(after))
     }
 
-    /// Lets an answer out once what it rests on is durable.
+    /// Sends `event` once the scheduler's log is durable up to `after`.
     pub(crate) fn hold(&mut self, after: LogPosition, event: Event) {
         self.world.with(SCHEDULER, |member, context| {
             member.0.hold(after, Box::new(|context| context.outside.push(event)), context);
@@ -312,7 +315,7 @@ impl Cluster {
         self.release();
     }
 
-    /// What the scheduler has let out is on its way.
+    /// Passes the scheduler's outgoing messages to the lossy network.
     pub(super) fn release(&mut self) {
         for event in std::mem::take(&mut self.world.outside) {
             self.note_ids(&event);
@@ -329,7 +332,8 @@ impl Cluster {
         !machine.is_alive() || self.now < machine.cut_off_until
     }
 
-    /// A power cut of the scheduler's machine: what was not durable is gone, and so are its plans.
+    /// Cuts the power of the scheduler's machine and restarts it. Running operators and all other
+    /// non-durable state are lost.
     pub(crate) fn crash_scheduler(&mut self) {
         count("crashes of the scheduler");
         self.world.crash(SCHEDULER);
@@ -365,7 +369,7 @@ impl Cluster {
     }
 }
 
-/// Stores and regions as they really are.
+/// The model of stores and regions.
 impl Cluster {
     pub(crate) fn start_machine(&mut self, id: StoreId) {
         let heard = self.now;
@@ -391,7 +395,7 @@ impl Cluster {
         self.after(10 * SECOND, Event::StoreBeat(id));
     }
 
-    /// The leader of a region reports.
+    /// Sends a region heartbeat from the region's leader.
     pub(crate) fn report(&mut self, id: RegionId) {
         let group = &self.groups[&id];
         let Some(leader) = group.info.leader else { return };
@@ -401,7 +405,7 @@ impl Cluster {
         if passes && !self.is_lost() {
             let delay = self.random_delay();
             self.after(delay, Event::RegionReport(Box::new(report.clone())));
-            // What a network does with one of many.
+            // Occasionally deliver a late duplicate.
             if self.rng.chance(0.05) {
                 let late = self.seconds(1..60);
                 self.after(late, Event::RegionReport(Box::new(report)));
@@ -426,7 +430,7 @@ impl Cluster {
         self.hold(after, Event::Order(Box::new(order)));
     }
 
-    /// Whether a peer takes part in decisions now.
+    /// Returns true if `peer` is alive and caught up, so that it counts towards a quorum.
     pub(crate) fn is_there(&self, group: &Group, peer: &Peer) -> bool {
         self.machines[&peer.store_id].is_alive() && group.has_data(peer.id)
     }
@@ -435,7 +439,8 @@ impl Cluster {
         group.has_majority(|peer| self.is_there(group, peer))
     }
 
-    /// The leader of a region does as it is told, unless the order is for another state of the region.
+    /// Executes an operator step on the region's leader. The step is ignored if its epoch or leader
+    /// is stale.
     fn execute(&mut self, order: &Order) {
         let Some(group) = self.groups.get(&order.region) else { return };
         let is_leader = group.info.leader.is_some_and(|leader| leader.id == order.leader.id);
@@ -458,7 +463,8 @@ impl Cluster {
             count("transfers");
         }
         let new = changed.settle(self.now);
-        // What a leader knows better than the scheduler: who answers right now.
+        // Unlike the scheduler, the leader knows which peers are responding right now. It rejects a
+        // step that would lose the quorum.
         if !self.has_majority(&changed) {
             count("orders that a leader refused for its majority");
             return;
@@ -550,7 +556,8 @@ impl Cluster {
         self.groups.insert(asked.id, old);
         self.after(Duration::ZERO, Event::RegionBeat(ids.region));
         if self.rng.chance(0.3) {
-            // Of the old region nothing is heard but what it said before.
+            // Skip the split report and deliver a stale pre-split heartbeat for the old region
+            // instead.
             let late = self.seconds(1..20);
             self.after(late, Event::RegionReport(Box::new(before)));
             return;
@@ -570,11 +577,11 @@ impl Cluster {
         }
         machine.missed_since.get_or_insert(now);
         machine.died = Some(now);
-        // After everything that it has said.
+        // Close the stream only after all in-flight heartbeats have arrived.
         self.after(4 * SECOND, Event::HangUp(id));
     }
 
-    /// A machine that was dead is back, with the data that it had.
+    /// Restarts a dead machine with its data intact.
     pub(crate) fn return_machine(&mut self, id: StoreId) {
         self.returning -= 1;
         let machine = self.machines.get_mut(&id).unwrap();
@@ -598,7 +605,7 @@ impl Cluster {
     }
 }
 
-/// A key between the bounds of a range.
+/// Returns a split key strictly inside `range`, if there is one.
 fn middle(range: &KeyRange) -> Option<Vec<u8>> {
     let number =
         |key: &[u8], otherwise: u32| <[u8; 4]>::try_from(key).map_or(otherwise, u32::from_be_bytes);

@@ -1,4 +1,4 @@
-//! A region as it really is: its members, and which of them have its data.
+//! A model of a region's Raft group: its peers and how far each has caught up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,15 +8,15 @@ use std::{
 use scheduler::RegionInfo;
 use types::{Peer, PeerId, PeerRole, StoreId};
 
-/// A region as it really is. Its report is made from it.
+/// The true state of a region, from which its heartbeats are generated.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) info: RegionInfo,
-    /// Peers that had all of the data at some time.
+    /// Peers that have been fully caught up at some point.
     pub(crate) had_data: BTreeSet<PeerId>,
-    /// Peers that lag behind, and since when.
+    /// Lagging peers, each with the time at which it started lagging.
     pub(crate) lagging: BTreeMap<PeerId, Duration>,
-    /// When each peer came.
+    /// The time at which each peer was added.
     pub(crate) born: BTreeMap<PeerId, Duration>,
 }
 
@@ -35,7 +35,8 @@ impl Group {
         self.had_data.contains(&peer) && !self.lagging.contains_key(&peer)
     }
 
-    /// Whether the voters for whom `is_there` holds decide: in a joint state a majority of the old ones and of the new.
+    /// Returns true if the voters that satisfy `is_available` form a quorum. A joint configuration
+    /// needs a majority of both the old and the new voters.
     pub(crate) fn has_majority(&self, is_there: impl Fn(&Peer) -> bool) -> bool {
         let majority = |other: PeerRole| {
             let voters = || {
@@ -57,7 +58,8 @@ impl Group {
         self.peers().iter().any(|peer| joint.contains(&peer.role))
     }
 
-    /// What its leader says of it at `now`; `died` says when the machine of a store died, if it is dead.
+    /// Builds the region heartbeat at `now`. `died` returns the time at which a store died, or
+    /// `None` if it is alive.
     pub(crate) fn report(
         &self,
         now: Duration,
@@ -74,7 +76,7 @@ impl Group {
         report
     }
 
-    /// After a change of the members: forget those that are gone, note those that came.
+    /// Updates the per-peer state after a conf change, and returns the added peers.
     pub(crate) fn settle(&mut self, now: Duration) -> Vec<PeerId> {
         let there: BTreeSet<PeerId> = self.peers().iter().map(|peer| peer.id).collect();
         self.born.retain(|id, _| there.contains(id));

@@ -1,12 +1,15 @@
-//! Clusters of which only the scheduler is real: stores come, die, come back and are sent away, while heartbeats and orders
-//! are lost, late and out of order and the scheduler is restarted. In the end every region has its replicas on stores that are
-//! there, stores hold about the same, and nothing moves any more. On the way the scheduler never takes a majority away, never
-//! uses an id twice, and never does what the known bugs in `scheduler::MUTANTS` do.
+//! Tests that the real scheduler converges on a modelled cluster.
 //!
-//! Regions are told from a model here, so that an hour of a cluster takes less than a second. With real stores the scheduler
-//! is tried in `store`.
+//! Stores join, crash, restart and are decommissioned. Heartbeats and operator steps are lost,
+//! delayed and reordered, and the scheduler itself is restarted. In the end, every region must have
+//! all its replicas on live stores, the stores must be balanced, and scheduling must stop.
+//! Throughout the run, the scheduler must never cost a region its quorum, never allocate an id
+//! twice, and never show any of the bugs in `scheduler::MUTANTS`.
+//!
+//! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
+//! simulation tests the scheduler with real stores.
 
-#![allow(clippy::unwrap_used, reason = "what does not hold here panics, and the runner hears it")]
+#![allow(clippy::unwrap_used, reason = "the runner reports panics as violations")]
 
 mod chaos;
 mod checks;
@@ -26,7 +29,7 @@ use crate::{
     world::{Context, Files, Node, Time, World},
 };
 
-/// Rare events that a run of many seeds must have seen, or it proves less than it says.
+/// Coverage probes that a batch of seeds must hit.
 const MARKS: &[&str] = &[
     "a leader that loses its vote is found in a joint state",
     "an operator ends because its region was split",
@@ -35,43 +38,44 @@ const MARKS: &[&str] = &[
     "a removal waits for a majority",
 ];
 
-/// The scheduler, alone on its machine.
+/// A standalone scheduler process.
 pub(crate) struct Member(SchedulerProcess<Member>);
 
 impl Node for Member {
     type Input = Input<Member>;
     type Message = Letter;
     type Disk = Files;
-    /// What the scheduler has let out.
+    /// The responses and operator steps that the scheduler has sent.
     type Outside = Vec<Event>;
     type Action = Event;
 
     fn handle(&mut self, input: Input<Member>, context: &mut Context<'_, Member>) {
-        self.0.handle(input, context).expect("the disk works");
+        self.0.handle(input, context).expect("disk I/O should succeed");
     }
 }
 
-/// Orders come out of [`Cluster`]'s own ticks, and there are no other members.
+/// No hooks are needed: [`Cluster`] collects operator steps on its own ticks, and there are no
+/// other members.
 impl Surroundings for Member {}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Chaos,
-    /// Until everything is as it should be.
+    /// Faults have stopped. Waits for the cluster to converge.
     Calm,
-    /// What was said and asked for before may still be under way.
+    /// The cluster has converged, but earlier messages may still be in flight.
     Settled,
-    /// Nothing moves any more.
+    /// The scheduler must stay idle.
     Still,
     Done,
 }
 
-/// A cluster under its scheduler.
+/// The scheduler convergence scenario.
 pub struct Clusters {
     cluster: Cluster,
     phase: Phase,
     deadline: Duration,
-    /// When everything must be as it should be.
+    /// The time by which the cluster must have converged.
     calm_until: Duration,
 }
 
@@ -88,7 +92,7 @@ impl Simulation for Clusters {
 
 impl Play for Clusters {
     const EVENTS_MAX: u64 = 10_000_000;
-    // What happens to stores that are none is in `chaos.rs`.
+    // Faults for the modelled stores are injected by `chaos.rs` instead of the nemesis.
     const FAULTS: &'static [Fault] = &[];
     type Node = Member;
 
@@ -129,7 +133,7 @@ impl Play for Clusters {
                 let running = self.cluster.scheduler().operators().value;
                 if !running.is_empty() {
                     let details = format!("{running:?}");
-                    return Err(Violation::new("a settled cluster rests", details));
+                    return Err(Violation::new("converged cluster stays idle", details));
                 }
             }
             _ => {}
@@ -162,7 +166,7 @@ impl Play for Clusters {
             }
             Phase::Calm | Phase::Settled => {
                 let details = self.cluster.unsettled().unwrap_or_default();
-                return Err(Violation::new("a cluster converges", details));
+                return Err(Violation::new("cluster converges", details));
             }
             Phase::Still | Phase::Done => self.phase = Phase::Done,
         }

@@ -1,4 +1,5 @@
-//! What clients write, and the state machine that the log drives: registers, and a chain over everything applied.
+//! Client commands and the replicated state machine. The state is a set of registers plus a hash
+//! chain over all applied entries.
 
 use std::collections::BTreeMap;
 
@@ -8,27 +9,27 @@ use types::codec::{DecodeError, Reader, Writer};
 
 use crate::hash::{fingerprint, mix};
 
-/// A write of a register. Its value is unique in a run, and so is its own id.
+/// A register write. Its value is unique within a run and also serves as the write's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
-    /// The register.
+    /// The register to write.
     pub(crate) key: u64,
-    /// The value; not 0.
+    /// The value to write, which is never 0.
     pub(crate) value: u64,
 }
 
 impl Command {
-    /// The data of an entry, made longer by `padding` bytes.
+    /// Encodes the command as entry data, with `padding` filler bytes.
     pub(crate) fn encode(&self, padding: usize) -> Bytes {
         let mut writer = Writer::new();
         writer.u64(self.key).u64(self.value).bytes(&vec![self.value as u8; padding]);
         Bytes::from(writer.finish())
     }
 
-    /// Reads what [`encode`](Command::encode) has written.
+    /// Decodes the output of [`encode`](Command::encode).
     ///
     /// # Errors
-    /// The bytes are no command.
+    /// Returns an error if `bytes` is not a valid command.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
         let mut reader = Reader::new(bytes);
         let command = Command { key: reader.u64()?, value: reader.u64()? };
@@ -37,16 +38,16 @@ impl Command {
         Ok(command)
     }
 
-    /// The command of an entry, if it is one.
+    /// Returns the command in `entry`, or `None` for a no-op or a conf change.
     pub(crate) fn of(entry: &Entry) -> Option<Command> {
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
             return None;
         }
-        Some(Command::decode(&entry.data).expect("an entry is what somebody has proposed"))
+        Some(Command::decode(&entry.data).expect("entry should contain a valid command"))
     }
 }
 
-/// A number that stands for an entry's kind and content.
+/// Returns a hash of an entry's kind and data.
 pub(crate) fn entry_fingerprint(entry: &Entry) -> u64 {
     let kind = match entry.kind {
         EntryKind::Normal => 0,
@@ -55,32 +56,32 @@ pub(crate) fn entry_fingerprint(entry: &Entry) -> u64 {
     mix(fingerprint(&entry.data) ^ kind)
 }
 
-/// The index and the term at which a group begins. Who joins later gets a snapshot, and by it the first members, which
-/// are in no entry.
+/// The initial log index and term of a group. Starting above 0 forces later members to join via a
+/// snapshot, which is the only way to learn the initial configuration.
 pub(crate) const FOUNDED: (u64, u64) = (5, 5);
 
-/// What the log has made of the state so far.
+/// The state of the replicated state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
-    /// The index of the last entry that is in it.
+    /// The index of the last applied entry.
     pub(crate) applied: u64,
-    /// The term of that entry.
+    /// The term of the last applied entry.
     pub(crate) term: u64,
-    /// A hash over all entries so far, in order: two states with the same chain have the same past.
+    /// A hash chain over all applied entries. Two states with the same chain have the same history.
     pub(crate) chain: u64,
-    /// The registers that were ever written.
+    /// The current value of every register that has been written.
     pub(crate) registers: BTreeMap<u64, u64>,
 }
 
 impl State {
-    /// The state with which a group begins.
+    /// Returns the initial state of a new group.
     pub(crate) fn founding() -> State {
         State { applied: FOUNDED.0, term: FOUNDED.1, ..State::default() }
     }
 
     /// Applies the next entry.
     pub(crate) fn apply(&mut self, entry: &Entry) {
-        assert_eq!(entry.index, self.applied + 1, "entries are applied in order, each once");
+        assert_eq!(entry.index, self.applied + 1, "entries should be applied in order, exactly once");
         self.applied = entry.index;
         self.term = entry.term;
         self.chain = mix(self.chain ^ entry_fingerprint(entry)) ^ mix(entry.term);
@@ -89,28 +90,28 @@ impl State {
         }
     }
 
-    /// A number that stands for all of it.
+    /// Returns a hash of the entire state.
     pub(crate) fn fingerprint(&self) -> u64 {
         self.registers.iter().fold(mix(self.chain ^ self.applied), |hash, (key, value)| {
             mix(hash ^ mix(*key) ^ value)
         })
     }
 
-    /// Its bytes, for snapshots and checkpoints.
+    /// Encodes the state for snapshots and checkpoints.
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u64(self.applied).u64(self.term).u64(self.chain);
-        writer.u32(u32::try_from(self.registers.len()).expect("there are few registers"));
+        writer.u32(u32::try_from(self.registers.len()).expect("register count should fit in u32"));
         for (key, value) in &self.registers {
             writer.u64(*key).u64(*value);
         }
         Bytes::from(writer.finish())
     }
 
-    /// Reads what [`encode`](State::encode) has written.
+    /// Decodes the output of [`encode`](State::encode).
     ///
     /// # Errors
-    /// The bytes are no state.
+    /// Returns an error if `bytes` is not a valid state.
     pub(crate) fn decode(bytes: &[u8]) -> Result<State, DecodeError> {
         let mut reader = Reader::new(bytes);
         let mut state = State {

@@ -1,11 +1,13 @@
-//! One seed, from the first event to the verdict.
+//! The single-group Raft scenario. A run has three phases:
 //!
-//! 1. **Chaos**: faults strike while clients write and read and an operator changes the members.
-//! 2. **A quorum**: faults end, but only machines that make a quorum are there. A write must be committed and a read
-//!    answered before a bound.
-//! 3. **All**: every machine comes back, clients fall silent. All members must come to the same state before a bound.
+//! 1. **Chaos**: faults are injected while clients write and read and an admin changes the
+//!    membership.
+//! 2. **Quorum**: faults stop, but only a quorum of machines is guaranteed to be reachable. A write
+//!    and a read must complete within the liveness bound.
+//! 3. **All**: all machines recover and the clients stop. All members must reach the same state
+//!    within the liveness bound.
 //!
-//! Checkers listen all the time.
+//! The safety checkers run throughout all phases.
 
 use std::collections::BTreeSet;
 
@@ -31,23 +33,23 @@ use crate::{
     world::{MachineId, Side, Time, World, network::exponential},
 };
 
-/// Entries that are not applied yet where clients add no more.
+/// Clients stop writing to a node that has more than this many unapplied entries.
 const BACKLOG_MAX: u64 = 200;
 
-/// What happens outside of machines.
+/// A scenario event that occurs outside the machines.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
-    /// A fault strikes, or ends.
+    /// The nemesis injects or heals a fault.
     Fault(Plan),
-    /// A client writes.
+    /// A client sends a write.
     Write,
-    /// A client reads.
+    /// A client sends a read.
     Read,
-    /// The operator changes the members.
+    /// The admin proposes a conf change.
     Change,
-    /// The operator has the leadership handed over.
+    /// The admin requests a leader transfer.
     Transfer,
-    /// Whether the aim of the phase is reached is looked at.
+    /// Checks whether the current phase has reached its goal.
     Look,
 }
 
@@ -57,23 +59,24 @@ impl From<Plan> for Action {
     }
 }
 
-/// What a machine is to its group.
+/// The scenario's bookkeeping for one machine.
 #[derive(Clone, Copy, Debug, Default)]
 struct Home {
-    /// Counts the disks that it had.
+    /// The disk generation, which is incremented each time the disk is wiped.
     disk: u64,
-    /// It stays off for now.
+    /// Whether the machine must stay down for now.
     dead: bool,
-    /// Its peer has been in the group.
+    /// Whether the machine's current peer has ever been a member of the group.
     was_member: bool,
-    /// The term in which it leads.
+    /// The term in which the machine believes it is the leader.
     leads_in: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
     Chaos,
-    /// From which write and read on one has to succeed; whether one has.
+    /// A write and a read with ids above `from` must succeed. `written` and `read` record whether
+    /// they have.
     Quorum {
         from: u64,
         written: bool,
@@ -83,22 +86,22 @@ enum Phase {
     Done,
 }
 
-/// One Raft group, its clients and its operator.
+/// A scenario with one Raft group, its clients and an admin.
 pub struct RaftGroup {
     swarm: Swarm,
     options: Options,
     world: World<RaftNode>,
     nemesis: Nemesis,
-    /// Of clients and operators.
+    /// The random stream for the clients and the admin.
     rng: Rng,
     judge: Judge,
     homes: Vec<Home>,
-    /// Peers whose disks are gone.
+    /// Peers whose disks were wiped.
     lost: BTreeSet<u64>,
     phase: Phase,
-    /// When the phase must have reached its aim.
+    /// The time by which the current phase must reach its goal.
     deadline: u64,
-    /// Names writes and reads.
+    /// The id of the most recent write or read.
     operations: u64,
 }
 
@@ -115,7 +118,7 @@ impl Simulation for RaftGroup {
 }
 
 impl Play for RaftGroup {
-    // A usual run has 20,000 to 100,000 events.
+    // A typical run has 20,000 to 100,000 events.
     const EVENTS_MAX: u64 = 3_000_000;
     const FAULTS: &'static [Fault] = &[
         (FaultKind::Crash, 0.4, 8.0),
@@ -142,7 +145,7 @@ impl Play for RaftGroup {
         let world = World::new(root, swarm.world_options(settings.text), Vec::new());
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
         let leader = options.election_min();
-        // Nobody here gives a machine up, or minds the date.
+        // This scenario has no timeout for dead machines and does not depend on the wall clock.
         let patience = Patience { leader, machine: 0, date: 3_600 * SECOND };
         RaftGroup {
             world,
@@ -178,7 +181,7 @@ impl Play for RaftGroup {
     }
 
     fn act(&mut self, action: Action) -> Verdict {
-        // Planned before the phase ended.
+        // Drop actions that were scheduled in an earlier phase and no longer apply.
         if self.pause_before(&action).is_none() && !matches!(action, Action::Fault(_)) {
             return Ok(());
         }
@@ -202,7 +205,8 @@ impl Play for RaftGroup {
         Ok(())
     }
 
-    /// Processes have their say, and those that ended themselves are started again.
+    /// Passes the nodes' reports to the nemesis and the checkers, and schedules restarts for
+    /// processes that exited.
     fn listen(&mut self) -> Verdict {
         for (machine, report) in std::mem::take(&mut self.world.outside) {
             match &report {
@@ -252,20 +256,19 @@ impl Play for RaftGroup {
             Phase::Chaos => self.heal_quorum(),
             Phase::Quorum { written, read, .. } => {
                 let details = format!(
-                    "with a healthy quorum for {} s: a write was committed: {written}, a read answered: \
-                     {read}; {}",
+                    "no progress after {} s with a healthy quorum (write committed: {written}, read completed: {read}); {}",
                     self.options.liveness_bound() / SECOND,
                     self.describe()
                 );
-                Err(Violation::new("a healthy quorum makes progress", details))
+                Err(Violation::new("healthy quorum makes progress", details))
             }
             Phase::All => {
                 let details = format!(
-                    "all healthy for {} s; {}",
+                    "replicas still differ after {} s without faults; {}",
                     self.options.liveness_bound() / SECOND,
                     self.describe()
                 );
-                Err(Violation::new("all replicas become equal", details))
+                Err(Violation::new("replicas converge", details))
             }
             Phase::Done => Ok(()),
         }
@@ -277,10 +280,10 @@ impl Play for RaftGroup {
 
     fn describe(&self) -> String {
         let (index, conf) = self.judge.members();
-        let mut words = format!("; members at {index}: {conf:?}; lost: {:?}", self.lost);
+        let mut words = format!("; configuration at index {index}: {conf:?}; lost peers: {:?}", self.lost);
         for (machine, process) in self.world.processes() {
             let status = process.status();
-            let differs = if process.conf() == conf { "" } else { " (other members)" };
+            let differs = if process.conf() == conf { "" } else { " (different configuration)" };
             words += &format!(
                 "; m{machine}{differs} peer {} {:?} term {} leader {} applied {} committed {} last {}",
                 status.id,
@@ -305,7 +308,7 @@ impl Play for RaftGroup {
 }
 
 impl RaftGroup {
-    /// Plans the next one of a kind of action, unless its time is over.
+    /// Schedules the next action of this kind, unless the current phase has none.
     fn again(&mut self, action: Action) {
         if let Some(mean) = self.pause_before(&action) {
             let delay = exponential(&mut self.rng, mean) + 1;
@@ -313,7 +316,8 @@ impl RaftGroup {
         }
     }
 
-    /// Microseconds between two actions of a kind, on average; none if there are none in this phase.
+    /// Returns the mean interval between actions of this kind in microseconds, or `None` if the
+    /// current phase has none.
     fn pause_before(&self, action: &Action) -> Option<u64> {
         match action {
             Action::Fault(_) => None,
@@ -325,7 +329,7 @@ impl RaftGroup {
         }
     }
 
-    /// Starts the process of a machine from what its disk has.
+    /// Starts a machine's process from the state on its disk.
     fn boot(&mut self, machine: MachineId) -> Verdict {
         let home = self.homes[machine];
         let first: Vec<u64> = match home.disk {
@@ -343,18 +347,18 @@ impl RaftGroup {
             }
             Err(error) => {
                 let details = format!("machine {machine}: {error}");
-                return Err(Violation::new("a crash damages nothing durable", details));
+                return Err(Violation::new("log recovers after a crash", details));
             }
         };
         let rng = self.world.fork_rng(machine);
         let peer = peer_id(machine, home.disk);
         let process = RaftNode::new(peer, &self.options, found, rng)
-            .map_err(|error| Violation::new("a node starts", format!("{peer}: {error}")))?;
+            .map_err(|error| Violation::new("node restarts from its log", format!("{peer}: {error}")))?;
         self.world.start(machine, process, Input::Started);
         Ok(())
     }
 
-    /// What lives on the machine from now on is somebody new.
+    /// Marks the machine's peer as lost and gives the machine a new peer id.
     fn new_disk(&mut self, machine: MachineId) {
         let home = &mut self.homes[machine];
         self.lost.insert(peer_id(machine, home.disk));
@@ -377,10 +381,10 @@ impl RaftGroup {
         }
     }
 
-    // Clients.
+    // Client workload.
 
-    /// The machine that a client asks: one that believes to lead, mostly. There may be several, and those who are
-    /// wrong are the interesting ones.
+    /// Picks the machine that a client contacts, usually one that believes it is the leader.
+    /// Several may believe so, and the stale ones are the most likely to expose bugs.
     fn ask(&mut self) -> MachineId {
         if self.rng.chance(self.options.ask_leader) {
             let leads = |&machine: &MachineId| {
@@ -399,8 +403,8 @@ impl RaftGroup {
             return;
         }
         let machine = self.ask();
-        // Where nothing runs, a client gets no connection. And clients wait for answers: nobody piles up more than a
-        // slow group can take.
+        // A client cannot connect to a machine that is down. Clients also wait for responses, so
+        // they do not overload a slow group.
         if self.world.process(machine).is_none_or(|process| BACKLOG_MAX < process.backlog()) {
             return;
         }
@@ -430,13 +434,14 @@ impl RaftGroup {
         self.world.reach(delay, machine, Input::Request(Request::Read { id, key }));
     }
 
-    // The operator.
+    // Admin operations.
 
     fn change(&mut self) {
         self.retire();
         let Some(leader) = self.leader() else { return };
         let Some(process) = self.world.process(leader) else { return };
-        // A change that waits somewhere would be made when the world is another one.
+        // Skip a frozen leader. It would process the change later, when the change may no longer be
+        // safe.
         if self.world.rest(leader).is_some() {
             return;
         }
@@ -452,7 +457,7 @@ impl RaftGroup {
         }
     }
 
-    /// Gives a machine whose peer was removed a new disk and a new peer.
+    /// Occasionally wipes a machine whose peer was removed, so that it can rejoin as a new peer.
     fn retire(&mut self) {
         let (_, conf) = self.judge.members();
         let retired: Vec<MachineId> = (0..self.homes.len())
@@ -485,7 +490,7 @@ impl RaftGroup {
         self.world.reach(100, machine, Input::Request(request));
     }
 
-    /// The machine that leads in the highest term.
+    /// Returns the running machine that claims leadership in the highest term.
     fn leader(&self) -> Option<MachineId> {
         (0..self.homes.len())
             .filter(|&machine| self.world.process(machine).is_some())
@@ -493,11 +498,11 @@ impl RaftGroup {
             .filter(|&machine| self.homes[machine].leads_in.is_some())
     }
 
-    /// Whether any log has a change of the members that nobody has applied.
+    /// Returns true if any log may contain a conf change that no peer has applied yet.
     fn is_changing(&self) -> bool {
         let (applied, _) = self.judge.members();
         (0..self.homes.len()).any(|machine| match self.world.process(machine) {
-            // What the core has not handed over yet may be anything.
+            // Entries that the core has not written to the log yet may include a conf change.
             Some(process) => {
                 process.log().last_index() < process.status().last_index
                     || has_change(process.log(), applied)
@@ -507,8 +512,10 @@ impl RaftGroup {
         })
     }
 
-    /// Whether every member runs, knows the members, and will know them after a restart; and nothing is changing. Only
-    /// then may somebody who was removed really go, or a disk be lost: until then a member may count on him.
+    /// Returns true if every member is running, has applied the current configuration and would
+    /// recover it after a restart, and no conf change is pending. Only then is it safe to shut down
+    /// a removed peer or wipe a disk. Until then, some member may still count that peer towards its
+    /// quorum.
     fn is_settled(&self) -> bool {
         let (index, conf) = self.judge.members();
         let knows = |peer: &u64| {
@@ -534,14 +541,15 @@ impl RaftGroup {
         }
     }
 
-    // Phases.
+    // Phase transitions.
 
     fn heal_quorum(&mut self) -> Verdict {
         self.nemesis.end(&mut self.world, &self.swarm);
         self.listen()?;
         let (_, conf) = self.judge.members();
         let conf = conf.clone();
-        // While somebody counts on other members than these, all are needed, also those who were removed.
+        // While some peer may still use an older configuration, every peer is needed, including
+        // removed ones.
         let is_settled = self.is_settled();
         let core = draw_core(&mut self.rng, &conf, &self.lost, !is_settled);
         for machine in 0..self.homes.len() {
@@ -569,7 +577,8 @@ impl RaftGroup {
         Ok(())
     }
 
-    /// Without pre-vote and check-quorum an operator has to switch off those who were removed.
+    /// Shuts down removed peers that could disrupt the group. An admin must do this unless both
+    /// pre-vote and check-quorum are enabled.
     fn switch_off_disturbers(&mut self) {
         for machine in 0..self.homes.len() {
             let is_on = self.world.process(machine).is_some();
@@ -580,8 +589,8 @@ impl RaftGroup {
         }
     }
 
-    /// Whether what lives there was removed from the group, may not know it, and keeps the others from electing a
-    /// leader. With pre-vote and check-quorum it must not; without, an operator has to switch it off.
+    /// Returns true if the machine hosts a removed peer that could disrupt elections because it may
+    /// not know of its removal. Pre-vote and check-quorum together prevent such disruption.
     fn disturbs(&self, machine: MachineId) -> bool {
         let core = &self.options.core;
         let (_, conf) = self.judge.members();
@@ -603,7 +612,7 @@ impl RaftGroup {
         Ok(())
     }
 
-    /// Looks whether the aim of the phase is reached.
+    /// Advances to the next phase if the current one has reached its goal.
     fn look(&mut self) -> Verdict {
         match self.phase {
             Phase::Quorum { written: true, read: true, .. } => self.heal_all(),
@@ -619,7 +628,8 @@ impl RaftGroup {
         }
     }
 
-    /// Whether all members are up to date; an error if they are, and differ.
+    /// Returns true if all members have applied the entire log. Returns a violation if an
+    /// up-to-date member has the wrong state.
     fn are_equal(&self) -> Result<bool, Violation> {
         let (_, conf) = self.judge.members();
         let last = self.judge.last_committed();
@@ -631,8 +641,8 @@ impl RaftGroup {
             }
             let state = process.state().fingerprint();
             if self.judge.state(last) != Some(state) {
-                let details = format!("peer {peer} differs at {last}");
-                return Err(Violation::new("all replicas become equal", details));
+                let details = format!("state of peer {peer} differs at index {last}");
+                return Err(Violation::new("replicas converge", details));
             }
         }
         Ok(true)

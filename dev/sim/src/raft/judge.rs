@@ -1,4 +1,4 @@
-//! Hears everything that clients and processes say, and hands it to the checkers.
+//! Routes the reports from clients and nodes to the individual checkers.
 
 use std::collections::BTreeMap;
 
@@ -17,73 +17,74 @@ use crate::{
     counts::count,
 };
 
-/// All checkers of a group, and what they have been told.
+/// All checkers for one Raft group.
 #[derive(Debug, Default)]
 pub(crate) struct Judge {
     leaders: Leaders,
     votes: Votes,
     committed: Committed,
-    /// The write at each committed index, from the first after the founding on.
+    /// The value written at each committed index, starting after the group's initial index.
     writes_at: Vec<Option<u64>>,
     applied: Applied,
     orders: BTreeMap<u64, Order>,
     acknowledged: Acknowledged,
     registers: Registers,
-    /// The newest members that anybody has applied, and where in the log.
+    /// The latest configuration that any peer has applied, and its log index.
     members: (u64, ConfState),
 }
 
 impl Judge {
-    /// The judge of a group that begins with these members.
+    /// Creates the checkers for a group with the given initial configuration.
     pub(crate) fn new(members: ConfState) -> Judge {
         let committed = Committed::after(FOUNDED.0);
         Judge { members: (FOUNDED.0, members), committed, ..Judge::default() }
     }
 
-    /// A client asks for a write.
+    /// Records the start of a client write.
     pub(crate) fn write_begins(&mut self, command: Command) {
         self.registers.write_begins(command.key, command.value);
     }
 
-    /// A client asks for a read.
+    /// Records the start of a client read.
     pub(crate) fn read_begins(&mut self, id: u64, key: u64) {
         self.registers.read_begins(key, id);
     }
 
-    /// The newest members that anybody has applied, and where in the log.
+    /// Returns the latest configuration that any peer has applied, and its log index.
     pub(crate) fn members(&self) -> (u64, &ConfState) {
         (self.members.0, &self.members.1)
     }
 
-    /// The last index that anybody knows to be committed.
+    /// Returns the highest index that any peer has committed.
     pub(crate) fn last_committed(&self) -> u64 {
         self.committed.last()
     }
 
-    /// The fingerprint of the state after `index`.
+    /// Returns the state fingerprint after applying `index`.
     pub(crate) fn state(&self, index: u64) -> Option<u64> {
         self.applied.state(index)
     }
 
-    /// Terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub(crate) fn elections(&self) -> u64 {
         self.leaders.elections()
     }
 
-    /// Operations on registers that were answered.
+    /// Returns the number of completed register operations.
     pub(crate) fn answers(&self) -> u64 {
         self.registers.answers()
     }
 
-    /// A commit that this peer made durable: it knows of it at every start.
+    /// Returns the durable commit index of `peer`, which it will recover after any restart.
     pub(crate) fn durable_commit(&self, peer: u64) -> u64 {
         self.orders.get(&peer).map_or(0, |order| order.durable().committed)
     }
 
-    /// What a process says. `log` is its log right after.
+    /// Checks a report from a node. `log` is the node's log just after the event that produced the
+    /// report.
     ///
     /// # Errors
-    /// A property does not hold.
+    /// Returns a violation if the report breaks a property.
     pub(crate) fn hear(&mut self, report: Report, log: Option<&DiskLog>) -> Verdict {
         match report {
             Report::Started { peer, numbers, fingerprint } => {
@@ -130,7 +131,7 @@ impl Judge {
             }
             Report::Broken { peer, error } => {
                 return Err(Violation::new(
-                    "the core keeps its contract",
+                    "Raft core honours its contract",
                     format!("{peer}: {error}"),
                 ));
             }
@@ -160,10 +161,10 @@ impl Judge {
         Ok(())
     }
 
-    /// What can only be judged in the end.
+    /// Runs the checks that need the final log.
     ///
     /// # Errors
-    /// A property does not hold.
+    /// Returns a violation if the committed log contradicts a response to a client.
     pub(crate) fn finish(&self) -> Verdict {
         self.acknowledged.check(self.committed.last(), |index| {
             let at = usize::try_from(index.checked_sub(FOUNDED.0 + 1)?).ok()?;

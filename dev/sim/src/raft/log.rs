@@ -1,8 +1,9 @@
-//! What a simulated node keeps: the log that stores keep, with the state machine beside it.
+//! Persistent storage for a simulated node, built on the same Raft log that stores use.
 //!
-//! Entries and hard state are those of one group in [`raft_log`]. A *checkpoint*, the state machine at an applied index
-//! with the members as of there, lies beside them: batches take effect as a whole, so that it always fits the log. What is
-//! handed over is readable at once through [`raft::Storage`]; the node says when the disk has to have it.
+//! The entries and hard state are stored as one group in [`raft_log`]. A second group holds the
+//! *checkpoint*: the state machine and the configuration at some applied index. Write batches are
+//! atomic, so the checkpoint is always consistent with the log. Appended data is readable through
+//! [`raft::Storage`] immediately, and the node decides when to fsync it.
 
 use std::{cell::Cell, path::Path, sync::Arc};
 
@@ -19,12 +20,12 @@ use types::{
 use super::command::{FOUNDED, State};
 use crate::world::Files;
 
-/// The log of the group, with its hard state.
+/// The log group that holds the entries and the hard state.
 const GROUP: u64 = 1;
-/// The checkpoint, as the state of a log without entries.
+/// The log group that holds the checkpoint as its state. It has no entries.
 const CHECKPOINT: u64 = 2;
 
-/// Small segments, so that runs see many of them.
+/// Segments are small, so that a run rotates through many of them.
 const OPTIONS: raft_log::Options = raft_log::Options {
     segment_bytes: 16 << 10,
     cache_bytes: 4 << 10,
@@ -33,25 +34,27 @@ const OPTIONS: raft_log::Options = raft_log::Options {
     grow_bytes: 4 << 10,
 };
 
-/// Bytes of housekeeping after a sync.
+/// The byte budget for log maintenance after each fsync.
 const HOUSEKEEPING: u64 = 16 << 10;
 
-/// The log of a node.
+/// A node's Raft log on disk, with an in-memory copy that serves reads.
 #[derive(Debug)]
 pub(crate) struct DiskLog {
     memory: MemStorage,
     log: RaftLog,
     writer: RaftLogWriter,
-    /// A snapshot of at least this index is wanted by somebody. Set through a shared reference.
+    /// The minimum index of a requested snapshot, or 0 for none. It is a `Cell` because
+    /// `Storage::snapshot` takes `&self`.
     wanted: Cell<u64>,
 }
 
 impl DiskLog {
-    /// Reads what lies on a disk, and the state machine as of the last checkpoint. On a new disk a group begins with
-    /// `first_voters`; without any, the node waits to be told everything.
+    /// Opens the log and restores the state machine from the last checkpoint. On an empty disk,
+    /// bootstraps a group with `first_voters`. If that list is empty, the node starts uninitialised
+    /// and waits for a snapshot.
     ///
     /// # Errors
-    /// The disk fails, or something that was durable is damaged.
+    /// Returns an error if the disk fails or durable data is corrupt.
     pub(crate) fn open(files: &Files, first_voters: &[u64]) -> Result<(DiskLog, State), String> {
         let fs = Arc::new(files.fs().clone());
         let opened = RaftLog::open(fs, Path::new("/raft"), &OPTIONS);
@@ -85,25 +88,26 @@ impl DiskLog {
         let (index, term) = (bounds.base_index, bounds.base_term);
         let memory = &mut self.memory;
         if 0 < index {
-            // The place before the log. If the state is not of there, it becomes the snapshot below.
+            // Set the log's base index and term. If the checkpoint is at a later index, the
+            // snapshot is replaced below.
             let meta = SnapshotMeta { index, term, ..meta.clone() };
             let before = memory.apply_snapshot(Snapshot { meta, data: data.clone() });
-            before.expect("an empty storage takes every snapshot");
+            before.expect("empty storage should accept any snapshot");
         }
         let entries = self.log.entries(GROUP, index + 1, bounds.last_index + 1, usize::MAX);
-        let entries = entries.expect("a simulated disk can be read").into_iter().map(from_log);
+        let entries = entries.expect("log entries should be readable").into_iter().map(from_log);
         memory.append_owned(entries.collect());
         if index < state.applied {
             let snapshot = memory.create_snapshot(state.applied, meta.conf.clone(), data);
-            snapshot.expect("the state lies within the log");
+            snapshot.expect("checkpoint index should be within the log");
         }
         memory.set_conf_state(meta.conf);
-        let hard_state = self.log.state(GROUP).expect("it comes with the first checkpoint");
+        let hard_state = self.log.state(GROUP).expect("hard state should exist once there is a checkpoint");
         memory.set_hard_state(HardState::decode(&hard_state)?);
         Ok(state)
     }
 
-    /// Takes over part 1 of a Ready.
+    /// Appends a Ready's hard state and entries, without fsync.
     pub(crate) fn append(&mut self, hard_state: Option<HardState>, entries: Vec<Entry>) {
         let mut batch = LogBatch::new();
         if let Some(hard_state) = hard_state {
@@ -117,38 +121,42 @@ impl DiskLog {
 
     fn hand_over(&self, batch: LogBatch) {
         match self.log.append(batch) {
-            // After a failed sync the log takes nothing more. Whoever waits for the next one hears of that.
+            // The log rejects all writes after a failed fsync. The next call to `sync` reports the
+            // failure.
             Ok(_) | Err(raft_log::Error::Failed(_)) => {}
-            Err(error) => panic!("a core does not hand over what makes no sense: {error}"),
+            Err(error) => panic!("log rejected a write batch from the core: {error}"),
         }
     }
 
-    /// Makes everything durable that was handed over. Returns whether the disk still works; once it does not, it never does.
+    /// Makes all appended data durable. Returns false if the disk has failed, in which case all
+    /// later calls fail too.
     pub(crate) fn sync(&mut self) -> bool {
         self.writer.sync().and_then(|_| self.writer.maintain(HOUSEKEEPING)).is_ok()
     }
 
-    /// Replaces log and state by a snapshot, with the hard state as of then. Returns the state.
+    /// Replaces the log and the checkpoint with a snapshot, and updates the hard state if one is
+    /// given. Returns the snapshot's state.
     pub(crate) fn install(&mut self, snapshot: &Snapshot, hard_state: Option<HardState>) -> State {
         let SnapshotMeta { index, term, conf } = &snapshot.meta;
         let installed = self.memory.apply_snapshot(snapshot.clone());
-        installed.expect("the core installs only what is newer than all it has");
+        installed.expect("snapshot should be newer than the log");
         if let Some(hard_state) = hard_state {
             self.memory.set_hard_state(hard_state);
         }
-        let state = State::decode(&snapshot.data).expect("a snapshot is what somebody has encoded");
+        let state = State::decode(&snapshot.data).expect("snapshot should contain a valid state");
         let mut batch = LogBatch::new();
         batch.reset(GROUP, *index, *term);
         self.put_checkpoint(batch, &state, conf);
         state
     }
 
-    /// Makes `state` the checkpoint, and forgets the entries up to `compact_to`, which is not beyond it.
+    /// Writes `state` as the checkpoint and compacts the log up to `compact_to`, which must not
+    /// exceed the applied index.
     pub(crate) fn checkpoint(&mut self, state: &State, conf: &ConfState, compact_to: u64) {
         self.offer_snapshot(state, conf);
         let mut batch = LogBatch::new();
         if self.memory.first_index() <= compact_to {
-            self.memory.compact(compact_to).expect("what is applied is in the log");
+            self.memory.compact(compact_to).expect("applied entries should be in the log");
             batch.compact_to(GROUP, compact_to);
         }
         self.put_checkpoint(batch, state, conf);
@@ -156,7 +164,8 @@ impl DiskLog {
 
     fn put_checkpoint(&mut self, mut batch: LogBatch, state: &State, conf: &ConfState) {
         let mut hard_state = self.memory.hard_state();
-        // What is applied is committed; the state and the hard state become durable together.
+        // Applied entries are committed. The checkpoint and the hard state are persisted
+        // atomically.
         hard_state.commit = hard_state.commit.max(state.applied);
         self.memory.set_hard_state(hard_state);
         self.memory.set_conf_state(conf.clone());
@@ -169,21 +178,21 @@ impl DiskLog {
         self.hand_over(batch);
     }
 
-    /// Makes `state` the snapshot that followers get, if it is newer.
+    /// Makes `state` the snapshot that is sent to followers, if it is newer than the current one.
     pub(crate) fn offer_snapshot(&mut self, state: &State, conf: &ConfState) {
         if self.memory.first_index() <= state.applied {
-            // A snapshot at the same index is as good.
+            // Ignore the error, because an existing snapshot at the same index is equivalent.
             let _ = self.memory.create_snapshot(state.applied, conf.clone(), state.encode());
         }
         self.wanted.set(0);
     }
 
-    /// The index that a wanted snapshot has to cover, if one is wanted.
+    /// Returns the minimum index of the requested snapshot, if there is a request.
     pub(crate) fn wanted_snapshot(&self) -> Option<u64> {
         Some(self.wanted.get()).filter(|index| *index > 0)
     }
 
-    /// The hard state as it was handed over last.
+    /// Returns the latest hard state, which may not be durable yet.
     pub(crate) fn hard_state(&self) -> HardState {
         self.memory.hard_state()
     }

@@ -1,4 +1,5 @@
-//! The operator of a group: changes its members, replaces who has lost a disk, and knows what the group survives.
+//! Generates random conf changes, including replacements for peers that lost their disk, and
+//! determines which failures a configuration tolerates.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +8,11 @@ use runtime::Rng;
 
 use crate::rng::{index, pick, shuffle};
 
-/// Draws a change that an operator might want to make to `conf`.
+/// Generates a random conf change for `conf`.
 ///
-/// `others` are peers that run and are no members; `lost` are peers that will never come back. While a member is lost,
-/// nothing else is changed than that: somebody who removes the healthy ones of a wounded group kills it.
+/// `others` are running peers that are not members, and `lost` are peers that will never return.
+/// While any member is lost, the change only removes or replaces that member. Removing a healthy
+/// member of a degraded group could cost it its quorum.
 pub(crate) fn draw_change(
     rng: &mut Rng,
     conf: &ConfState,
@@ -18,7 +20,8 @@ pub(crate) fn draw_change(
     lost: &BTreeSet<u64>,
 ) -> Option<ConfChange> {
     if conf.is_joint() {
-        // One that leaves by itself is told so again now and then: the core has to refuse what comes too late.
+        // Occasionally propose leaving an auto-leave configuration as well. The core must reject
+        // the proposal if it has already left.
         return (!conf.auto_leave || rng.chance(0.1)).then(ConfChange::leave);
     }
     let mut changes = Vec::new();
@@ -26,13 +29,13 @@ pub(crate) fn draw_change(
         conf.members().into_iter().filter(|peer| lost.contains(peer)).collect();
     if let Some(peer) = gone.pop() {
         changes.push(ConfChangeSingle { kind: ConfChangeKind::Remove, id: peer });
-        // Its successor comes with the same step, or later.
+        // Add the replacement either in the same change or in a later one.
         if let Some(other) = others.first().filter(|_| rng.chance(0.5)) {
             let kind = *pick(rng, &[ConfChangeKind::AddVoter, ConfChangeKind::AddLearner]);
             changes.push(ConfChangeSingle { kind, id: *other });
         }
     } else if rng.chance(0.1) && !others.is_empty() {
-        // Everybody is replaced: old and new voters have nobody in common.
+        // Replace all voters, so that the old and new voter sets are disjoint.
         let remove = |id: &u64| ConfChangeSingle { kind: ConfChangeKind::Remove, id: *id };
         let add = |id: &u64| ConfChangeSingle { kind: ConfChangeKind::AddVoter, id: *id };
         changes.extend(conf.voters.iter().map(remove));
@@ -55,19 +58,20 @@ pub(crate) fn draw_change(
         &[Transition::Auto, Transition::Auto, Transition::JointImplicit, Transition::JointExplicit],
     );
     let change = ConfChange { transition, changes, context: bytes::Bytes::new() };
-    // A group must keep somebody who votes and is alive.
+    // The group must keep at least one live voter.
     let after = conf.after(&change).ok()?;
     after.voters.iter().any(|peer| !lost.contains(peer)).then_some(change)
 }
 
-/// Whether a group with these members goes on when `peer` loses its disk. Its vote and what it acknowledged are gone;
-/// with three voters the others have a quorum, and every quorum of theirs has met every quorum of before.
+/// Returns true if the group tolerates `peer` losing its disk, along with its vote and its
+/// acknowledged entries. With at least three voters, the remaining voters still form a quorum, and
+/// each such quorum intersects every earlier one.
 pub(crate) fn survives_loss(conf: &ConfState, peer: u64) -> bool {
     !conf.is_voter(peer) || (!conf.is_joint() && conf.voters.len() >= 3)
 }
 
-/// Peers that make a quorum of `conf`, drawn at random, without those in `lost`. Everybody who is not lost, if the
-/// members are about to change.
+/// Picks a random quorum of `conf` that excludes the peers in `lost`. Returns all surviving members
+/// while the configuration is changing, and occasionally at other times.
 pub(crate) fn draw_core(
     rng: &mut Rng,
     conf: &ConfState,

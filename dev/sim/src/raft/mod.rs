@@ -1,4 +1,4 @@
-//! A Raft group in the simulated world: its processes, its clients, its operator, and the judge over them.
+//! Simulates a single Raft group with its nodes, clients, admin operations and checkers.
 
 mod command;
 mod group;

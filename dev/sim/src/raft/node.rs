@@ -1,10 +1,11 @@
-//! A process with one Raft node: the driver that carries out what the core wants.
+//! A simulated process that drives one Raft core.
 //!
-//! It keeps the contract of [`raft::Ready`] and uses all the freedom that the contract leaves: several Readies are
-//! under way at once, entries are applied late, snapshots take their time, compaction comes early. Ticks follow the
-//! machine's own clock, and all that are due are delivered before anything else happens.
+//! The driver honours the [`raft::Ready`] contract but uses all the freedom that it allows: several
+//! Readies are in flight at once, entries are applied late, snapshots are slow to build, and the
+//! log is compacted early. Ticks follow the machine's own clock, and all due ticks are delivered
+//! before any other input.
 //!
-//! It answers clients and tells checkers by [`Report`]s.
+//! Client responses and events for the checkers are emitted as [`Report`]s.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,20 +29,21 @@ use crate::{
     world::{Context, Files, MachineId, Node, Rest},
 };
 
-/// Machines can't have more incarnations of a disk than fit between two of these.
+/// The number of peer ids reserved for each disk generation. It must be at least the number of
+/// machines.
 const PEERS_PER_DISK: u64 = 16;
 
-/// The id of the peer that lives on `machine`, on its disk number `disk`. Never used twice.
+/// Returns the id of the peer on `machine` with disk generation `disk`. Ids are never reused.
 pub(crate) fn peer_id(machine: MachineId, disk: u64) -> u64 {
     disk * PEERS_PER_DISK + machine as u64 + 1
 }
 
-/// The machine on which a peer lives.
+/// Returns the machine that hosts `peer`.
 pub(crate) fn machine_of(peer: u64) -> MachineId {
     ((peer - 1) % PEERS_PER_DISK) as MachineId
 }
 
-/// The core's generator.
+/// The random number generator for the Raft core.
 #[derive(Debug)]
 pub(crate) struct CoreRng(Rng);
 
@@ -51,81 +53,83 @@ impl raft::Rng for CoreRng {
     }
 }
 
-/// A part 1 under way.
+/// A Ready whose writes are not yet durable.
 #[derive(Debug)]
 struct Flight {
     number: u64,
-    /// The sync that makes it durable; without one it is durable with the flight before.
+    /// The fsync that makes this Ready durable. If there is none, it is durable as soon as the
+    /// previous Ready is.
     sync: Option<u64>,
     messages: Vec<Message>,
     snapshot: Option<Snapshot>,
-    /// The first entry that it replaces or appends, if it does, and the last entry of the log with it.
+    /// The first index that this Ready writes, if any, and the last index of the log after the
+    /// write.
     entries: (Option<u64>, u64),
 }
 
-/// A proposal that waits for its place in the log to be applied.
+/// A proposal that waits for its log index to be applied.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     term: u64,
     value: u64,
 }
 
-/// More Readies than this in one event never end.
+/// More Readies than this for a single event indicate an infinite loop.
 const READIES_MAX: u32 = 10_000;
 
 const TICK: u64 = 1;
 const APPLY: u64 = 2;
 const SNAPSHOT: u64 = 3;
 
-/// The process.
+/// A process that runs one Raft node.
 #[derive(Debug)]
 pub(crate) struct RaftNode {
     core: raft::Node<DiskLog, CoreRng>,
     peer: u64,
     tick: u64,
     ticks_max: u64,
-    /// For how long somebody may be asked to take over.
+    /// The maximum duration of a leader transfer.
     transfer_max: u64,
     next_tick: Option<u64>,
     log_limit: u64,
     apply_lag: u64,
     flights_max: usize,
     snapshot_delay: u64,
-    /// What a start has found, for the report.
+    /// The indexes recovered at startup, kept for the `Started` report.
     found: Numbers,
     flights: VecDeque<Flight>,
-    /// The last entry that is durable here.
+    /// The last locally durable log index.
     durable_last: u64,
-    /// Syncs that were asked for, by their numbers, and the hard state that each makes durable.
+    /// Pending fsyncs, each with its sequence number and the hard state that it makes durable.
     syncs: VecDeque<(u64, HardState)>,
     last_sync: u64,
-    /// When the disk has done the last one.
+    /// The time at which the last pending fsync completes.
     disk_busy_until: u64,
-    /// The one that makes the last checkpoint durable.
+    /// The sequence number of the fsync that makes the latest checkpoint durable.
     checkpoint: u64,
     state: State,
     conf: ConfState,
-    /// Committed, not applied.
+    /// Committed entries that have not been applied yet.
     to_apply: VecDeque<Entry>,
     apply_timer: bool,
     snapshot_timer: bool,
-    /// The number of the Ready whose snapshot will replace the state when it is durable.
+    /// The number of the Ready whose snapshot replaces the state once it is durable.
     installing: Option<u64>,
     proposals: BTreeMap<u64, Vec<Waiting>>,
-    /// When each peer was heard of last, by this machine's clock.
+    /// When the last message from each peer arrived, by this machine's clock.
     heard: BTreeMap<u64, u64>,
-    /// Reads that the core is asked about, by their id.
+    /// Pending read index requests, mapping each read id to its register.
     reads: BTreeMap<u64, u64>,
-    /// Reads that wait for an index to be applied.
+    /// Reads that wait for their read index to be applied, as (index, id, register).
     reads_at: Vec<(u64, u64, u64)>,
     is_dirty: bool,
 }
 
 impl RaftNode {
-    /// The process on a machine whose disk has this.
+    /// Creates a node from the log and state recovered from disk.
     ///
     /// # Errors
-    /// The core refuses what was found.
+    /// Returns an error if the core rejects the recovered state.
     pub(crate) fn new(
         peer: u64,
         options: &Options,
@@ -154,7 +158,8 @@ impl RaftNode {
             transfer_max: options.election_min() + options.tick,
             next_tick: None,
             log_limit: options.log_limit,
-            // Some are quick and some are slow: it matters who knows of a change of the members.
+            // Vary the apply lag between nodes, so that they learn of conf changes at different
+            // times.
             apply_lag: options.apply_lag * pick(&mut rng, &[0, 1, 1, 8]),
             flights_max: options.flights,
             snapshot_delay: options.snapshot_delay,
@@ -179,32 +184,32 @@ impl RaftNode {
         })
     }
 
-    /// Its peer's id.
+    /// Returns the peer id.
     pub(crate) fn peer(&self) -> u64 {
         self.peer
     }
 
-    /// The members, as it has applied them.
+    /// Returns the applied configuration.
     pub(crate) fn conf(&self) -> &ConfState {
         &self.conf
     }
 
-    /// What the log has made of the state.
+    /// Returns the state machine.
     pub(crate) fn state(&self) -> &State {
         &self.state
     }
 
-    /// The log.
+    /// Returns the Raft log.
     pub(crate) fn log(&self) -> &DiskLog {
         self.core.storage()
     }
 
-    /// Entries in the log that are not applied.
+    /// Returns the number of unapplied entries in the log.
     pub(crate) fn backlog(&self) -> u64 {
         self.core.storage().last_index().saturating_sub(self.state.applied)
     }
 
-    /// What the core believes.
+    /// Returns the core's status.
     pub(crate) fn status(&self) -> raft::Status {
         self.core.status()
     }
@@ -215,7 +220,8 @@ impl RaftNode {
         while next <= now {
             next += self.tick;
             delivered += 1;
-            // After a long sleep every timeout has run off; more ticks say nothing new.
+            // After a long pause, every timeout has already expired, so further ticks would have no
+            // effect.
             if delivered <= self.ticks_max {
                 self.core.tick();
             }
@@ -226,7 +232,7 @@ impl RaftNode {
     fn start(&mut self, context: &mut Context<'_, RaftNode>) {
         let (peer, fingerprint) = (self.peer, self.state.fingerprint());
         report(context, Report::Started { peer, numbers: self.found, fingerprint });
-        // The first tick comes at any moment of the first interval.
+        // Fire the first tick at a random point in the first interval.
         let first = context.rng.range(1..=self.tick);
         self.next_tick = Some(context.monotonic() + first);
         context.timer(first, Input::Timer(TICK));
@@ -234,7 +240,7 @@ impl RaftNode {
 
     fn message(&mut self, message: Message, context: &mut Context<'_, RaftNode>) {
         if message.to != self.peer {
-            return; // For who lived here before.
+            return; // The message is for an earlier peer on this machine.
         }
         context.line(|| format!("{} <- {} {:?}", message.to, message.from, message));
         self.heard.insert(message.from, context.monotonic());
@@ -256,9 +262,9 @@ impl RaftNode {
                 }
                 Err(_) => report(context, Report::ReadRefused { id }),
             },
-            // Refusals are everyday business.
+            // Rejections of admin requests are expected and ignored.
             Request::Change(change) => {
-                // The operator may have looked at older members: nobody removes the last voter.
+                // The change may be based on a stale configuration. Never remove the last voter.
                 let after = self.core.status().conf.after(&change);
                 if after.is_ok_and(|after| !after.voters.is_empty()) {
                     let _ = self.core.propose_conf_change(change);
@@ -280,7 +286,7 @@ impl RaftNode {
         if taken == Err(ProposeError::TransferInProgress)
             && self.waits_for_the_silent(context.monotonic())
         {
-            let error = "a leader takes no writes for a successor that is silent".to_owned();
+            let error = "leader rejects writes during a transfer to an unresponsive peer".to_owned();
             report(context, Report::Broken { peer: self.peer, error });
         }
         for (offset, (command, _)) in (0..).zip(commands) {
@@ -294,8 +300,8 @@ impl RaftNode {
         }
     }
 
-    /// Whether nothing but a transfer keeps this leader from taking writes, to one who has said nothing for so long that it
-    /// should have been abandoned.
+    /// Returns true if this leader only rejects writes because of a leader transfer, and the
+    /// transferee has been unresponsive for so long that the transfer should have been aborted.
     fn waits_for_the_silent(&self, now: u64) -> bool {
         let raft::Status { transferee, conf, .. } = self.core.status();
         let heard = self.heard.get(&transferee).copied().unwrap_or(0);
@@ -305,9 +311,9 @@ impl RaftNode {
             && !has_change(self.log(), self.state.applied)
     }
 
-    /// The oldest sync is done.
+    /// Handles the completion of the oldest pending fsync.
     fn synced(&mut self, context: &mut Context<'_, RaftNode>) {
-        let (sync, hard_state) = self.syncs.pop_front().expect("each was asked for");
+        let (sync, hard_state) = self.syncs.pop_front().expect("an fsync should be pending");
         let HardState { term, vote, commit: committed } = hard_state;
         let numbers = Numbers { term, vote, truncated: 0, applied: 0, committed, last: 0 };
         report(context, Report::Durable { peer: self.peer, numbers });
@@ -317,9 +323,9 @@ impl RaftNode {
         }
     }
 
-    /// The oldest flight is durable.
+    /// Completes the oldest pending Ready, which is now durable.
     fn land(&mut self, context: &mut Context<'_, RaftNode>) {
-        let flight = self.flights.pop_front().expect("somebody has looked");
+        let flight = self.flights.pop_front().expect("a Ready should be pending");
         if flight.sync.is_some() {
             let replaced = self.flights.iter().filter_map(|later| later.entries.0).min();
             let (_, last) = flight.entries;
@@ -334,7 +340,7 @@ impl RaftNode {
             && self.installing == Some(flight.number)
         {
             self.installing = None;
-            self.state = State::decode(&snapshot.data).expect("it was decoded before");
+            self.state = State::decode(&snapshot.data).expect("snapshot should decode as it did on install");
             self.conf = snapshot.meta.conf;
             count("snapshots_installed");
             let (peer, index) = (self.peer, self.state.applied);
@@ -347,12 +353,13 @@ impl RaftNode {
         self.is_dirty = true;
     }
 
-    /// Takes Readies as long as there are some and they may be under way.
+    /// Processes Readies until there are none or too many are pending. Then applies entries and
+    /// maintains the log.
     fn work(&mut self, context: &mut Context<'_, RaftNode>) {
         let mut readies = 0;
         while self.core.has_ready() && self.flights.len() < self.flights_max {
             readies += 1;
-            assert!(readies < READIES_MAX, "the core wants something again and again");
+            assert!(readies < READIES_MAX, "core produced an endless stream of Readies");
             let ready = self.core.ready();
             self.carry_out(ready, context);
             self.is_dirty = true;
@@ -364,7 +371,8 @@ impl RaftNode {
             context.timer(self.apply_lag, Input::Timer(APPLY));
         }
         self.maintain(context);
-        // While a snapshot is being installed, the log is ahead of the state.
+        // While a snapshot is being installed, the log is ahead of the state machine, so skip the
+        // report.
         if self.is_dirty && self.installing.is_none() {
             self.is_dirty = false;
             report(context, Report::Numbers { peer: self.peer, numbers: self.numbers() });
@@ -390,7 +398,7 @@ impl RaftNode {
         let known_in = self.core.storage().hard_state().term;
         for entry in ready.committed {
             if self.durable_last < entry.index {
-                let error = format!("entry {} is to be applied before it is durable", entry.index);
+                let error = format!("entry {} was released for apply before it was durable", entry.index);
                 report(context, Report::Broken { peer, error });
             }
             report(context, Report::Committed { peer, known_in, entry: entry.clone() });
@@ -409,13 +417,13 @@ impl RaftNode {
         self.answer_reads(context);
     }
 
-    /// Part 1 and part 3.
+    /// Writes a Ready to the log, and holds back the messages that must wait until it is durable.
     fn persist(&mut self, ready: &Ready, context: &mut Context<'_, RaftNode>) {
         let log = self.core.storage_mut();
         if let Some(snapshot) = &ready.snapshot {
             log.install(snapshot, ready.hard_state);
             log.append(None, ready.entries.clone());
-            // What was committed before is in the snapshot.
+            // The snapshot already includes all previously committed entries.
             self.to_apply.clear();
             self.installing = Some(ready.number);
         } else {
@@ -439,9 +447,11 @@ impl RaftNode {
         }
     }
 
-    /// Has everything made durable that was handed over. Syncs are done one after the other; the number of this one.
+    /// Requests an fsync of all appended data and returns its sequence number. Fsyncs complete in
+    /// order.
     fn sync(&mut self, context: &mut Context<'_, RaftNode>) -> u64 {
-        // The disk may be done long before anybody hears of it. If it fails, that is heard of in time.
+        // The data may become durable long before the completion is reported. A failure here is
+        // reported by the later `SyncDue`.
         if context.rng.chance(0.5) {
             self.core.storage_mut().sync();
         }
@@ -472,7 +482,7 @@ impl RaftNode {
         context.send(machine_of(message.to), message.clone());
     }
 
-    /// Applies at most `most` entries.
+    /// Applies up to `limit` committed entries.
     fn apply(&mut self, most: usize, context: &mut Context<'_, RaftNode>) {
         if self.installing.is_some() {
             return;
@@ -493,10 +503,10 @@ impl RaftNode {
         self.state.apply(entry);
         let index = entry.index;
         if entry.kind == EntryKind::ConfChange {
-            let change = ConfChange::decode(&entry.data).expect("the core checks what it proposes");
+            let change = ConfChange::decode(&entry.data).expect("committed conf change should decode");
             self.conf = self.core.apply_conf_change(&change);
             count("conf_changes_applied");
-            context.line(|| format!("{} members at {index}: {:?}", self.peer, self.conf));
+            context.line(|| format!("{} configuration at {index}: {:?}", self.peer, self.conf));
             report(context, Report::Members { index, conf: self.conf.clone() });
         }
         let (peer, fingerprint) = (self.peer, self.state.fingerprint());
@@ -528,7 +538,7 @@ impl RaftNode {
         });
     }
 
-    /// Compacts a log that is too long, and makes snapshots that somebody wants.
+    /// Compacts the log if it is too long, and schedules a snapshot if one was requested.
     fn maintain(&mut self, context: &mut Context<'_, RaftNode>) {
         if self.installing.is_some() {
             return;
@@ -542,7 +552,7 @@ impl RaftNode {
         }
         let is_durable = self.syncs.front().is_none_or(|(next, _)| self.checkpoint < *next);
         if self.log_limit < behind && is_durable {
-            // Followers that are a little behind need no snapshot.
+            // Keep some entries, so that slightly lagging followers do not need a snapshot.
             let keep = index(context.rng, (self.log_limit / 2 + 1) as usize) as u64;
             let compact_to = applied - keep.min(behind);
             self.core.storage_mut().checkpoint(&self.state, &self.conf, compact_to);
@@ -568,7 +578,7 @@ impl Node for RaftNode {
     type Input = Input;
     type Message = Message;
     type Disk = Files;
-    /// What processes have said and nobody has heard.
+    /// Reports that the scenario has not processed yet.
     type Outside = Vec<(MachineId, Report)>;
     type Action = Action;
 
@@ -579,7 +589,7 @@ impl Node for RaftNode {
             Input::Timer(TICK) => context.timer(self.tick, Input::Timer(TICK)),
             Input::Timer(APPLY) => {
                 self.apply_timer = false;
-                // Late, and in parts, but fast enough for any number of clients.
+                // Apply in random batches that are large enough to keep up with any load.
                 let most = 1 + index(context.rng, 64 + 2 * self.to_apply.len());
                 self.apply(most, context);
             }
@@ -601,7 +611,7 @@ impl Node for RaftNode {
         self.work(context);
     }
 
-    /// The disk works on while the process stands still.
+    /// Completes fsyncs while the process is frozen, because the disk keeps working.
     fn asleep(
         &mut self,
         _rest: Rest,
@@ -615,7 +625,7 @@ impl Node for RaftNode {
     }
 }
 
-/// Whether a log has a change of the members after `applied`.
+/// Returns true if `log` contains a conf change after index `applied`.
 pub(crate) fn has_change(log: &DiskLog, applied: u64) -> bool {
     let (low, high) = (log.first_index().max(applied + 1), log.last_index() + 1);
     let entries = || log.entries(low, high, usize::MAX);

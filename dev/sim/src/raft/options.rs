@@ -1,4 +1,5 @@
-//! How a seed's Raft nodes are set: timeouts, limits, which features are on, how slow their owners are.
+//! Per-seed settings for the Raft scenario: timeouts, limits, enabled features, driver delays and
+//! the workload.
 
 use raft::{Config, ReadMode};
 use runtime::Rng;
@@ -8,51 +9,51 @@ use crate::{
     swarm::{SECOND, Swarm},
 };
 
-/// The settings of a group and of those who use it.
+/// The settings of a Raft group and its workload.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Options {
-    /// Microseconds of a tick.
+    /// The tick interval in microseconds.
     pub(crate) tick: u64,
-    /// The cores' settings; id, applied and priority are each node's own.
+    /// The core configuration. Each node overrides the id, applied index and priority.
     pub(crate) core: Config,
-    /// Whether nodes have different priorities.
+    /// Whether nodes have different election priorities.
     pub(crate) priorities: bool,
-    /// How many machines begin as voters.
+    /// The number of initial voters.
     pub(crate) voters: usize,
-    /// Applied entries that the log keeps before it is compacted.
+    /// The number of applied entries above which the log is compacted.
     pub(crate) log_limit: u64,
-    /// Microseconds between the commit and the application of entries; 0: at once.
+    /// The delay between committing and applying an entry, in microseconds. 0 applies immediately.
     pub(crate) apply_lag: u64,
-    /// Readies that may be under way at once.
+    /// The maximum number of unpersisted Readies.
     pub(crate) flights: usize,
-    /// Microseconds until a snapshot that somebody wants is there.
+    /// The time it takes to build a snapshot, in microseconds.
     pub(crate) snapshot_delay: u64,
-    /// Microseconds between two writes of clients, on average.
+    /// The mean interval between client writes, in microseconds.
     pub(crate) write_every: u64,
-    /// Microseconds between two reads, on average.
+    /// The mean interval between client reads, in microseconds.
     pub(crate) read_every: u64,
-    /// Microseconds between two changes of the members, on average; none without.
+    /// The mean interval between conf changes, in microseconds. `None` disables them.
     pub(crate) change_every: Option<u64>,
-    /// Microseconds between two transfers of the leadership, on average; none without.
+    /// The mean interval between leader transfers, in microseconds. `None` disables them.
     pub(crate) transfer_every: Option<u64>,
-    /// How often clients go to the machine that leads, and not to any.
+    /// The probability that a client contacts a leader rather than a random machine.
     pub(crate) ask_leader: f64,
-    /// Registers.
+    /// The number of registers.
     pub(crate) keys: u64,
-    /// Writes that a client proposes at once, at most.
+    /// The maximum number of writes in one proposal batch.
     pub(crate) batch: u64,
-    /// Bytes by which commands are made longer, at most.
+    /// The maximum padding per command, in bytes.
     pub(crate) padding: u64,
 }
 
 impl Options {
-    /// What `seed` gets in the world of `swarm`.
+    /// Samples the options for `seed`.
     pub(crate) fn draw(seed: Seed, swarm: &Swarm) -> Options {
         let rng = &mut seed.stream("options");
         let tick = log_uniform(rng, 10_000.0, 80_000.0) as u64;
         let core = core(rng, swarm);
-        // Without pre-vote a node with a short log can keep raising the term faster than one that has to wait longer
-        // campaigns: priorities need it.
+        // Priorities require pre-vote. Without it, a node with a stale log could keep raising the
+        // term before a node with a longer election timeout gets to campaign.
         let priorities = core.pre_vote && rng.chance(0.4);
         let voters = if rng.chance(0.6) { swarm.machines } else { 1 + below(rng, swarm.machines) };
         Options {
@@ -79,19 +80,19 @@ impl Options {
         }
     }
 
-    /// The shortest time until a follower that hears nothing campaigns, in microseconds.
+    /// Returns the minimum election timeout in microseconds.
     pub(crate) fn election_min(&self) -> u64 {
         u64::from(self.core.election_ticks) * self.tick
     }
 
-    /// The longest time until a follower that hears nothing campaigns, in microseconds.
+    /// Returns the maximum election timeout in microseconds.
     pub(crate) fn election_max(&self) -> u64 {
         let waits = if self.priorities { 2 + u64::from(Config::PRIORITY_MAX) } else { 2 };
         waits * u64::from(self.core.election_ticks) * self.tick
     }
 
-    /// After this long, healed, a write must be committed and a read answered: time for a dozen elections that fail,
-    /// for a snapshot that was lost to be sent again, and for slow disks.
+    /// Returns the time within which a healed group must complete a write and a read. It allows for
+    /// a dozen failed elections, the resending of a lost snapshot, and slow disks.
     pub(crate) fn liveness_bound(&self) -> u64 {
         let snapshot = u64::from(self.core.snapshot_ticks) * self.tick;
         12 * self.election_max() + 2 * snapshot + 5 * self.apply_lag + 10 * SECOND
@@ -106,7 +107,7 @@ fn core(rng: &mut Rng, swarm: &Swarm) -> Config {
     core.check_quorum = rng.chance(0.8);
     if core.check_quorum && rng.chance(0.6) {
         let most = core.election_ticks - 1;
-        // The longest lease is the most dangerous one.
+        // Favour the longest lease, because it has the smallest safety margin.
         let ticks = if rng.chance(0.6) { most } else { rng.range(1..=u64::from(most)) as u32 };
         core.read_mode = ReadMode::Lease { ticks, drift_percent: swarm.drift_percent };
     }

@@ -1,4 +1,4 @@
-//! What happens to a process with a Raft node, what is asked of it, and what it says.
+//! The inputs, requests and reports of a simulated Raft node.
 
 use raft::{ConfChange, ConfState, Entry, HardState, Message, Ready};
 
@@ -8,20 +8,20 @@ use crate::{
     world::{MachineId, Traced},
 };
 
-/// What happens to a process.
+/// An input to a Raft node process.
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// It runs now. Always the first one.
+    /// The process has started. This is always the first input.
     Started,
-    /// A message has arrived.
+    /// A Raft message has arrived.
     Message(Message),
-    /// A timer has run off.
+    /// A timer has fired.
     Timer(u64),
-    /// The oldest sync is due.
+    /// The oldest pending fsync is due to complete.
     SyncDue,
-    /// It was done, or the disk has failed: nothing more may be expected of it.
+    /// The oldest fsync has completed. `false` means that the disk has failed permanently.
     Synced(bool),
-    /// Somebody asks something.
+    /// A client or admin request.
     Request(Request),
 }
 
@@ -44,68 +44,69 @@ impl From<(MachineId, Message)> for Input {
     }
 }
 
-/// What clients and operators ask.
+/// A client or admin request.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// Writes; all or none are proposed. Each is answered on its own.
+    /// A batch of writes, each with its padding. The batch is proposed atomically, but each write
+    /// gets its own response.
     Write(Vec<(Command, usize)>),
     /// A linearizable read of a register.
     Read {
-        /// Names the read; never used twice.
+        /// The unique id of the read.
         id: u64,
-        /// The register.
+        /// The register to read.
         key: u64,
     },
-    /// A change of the members.
+    /// Proposes a conf change.
     Change(ConfChange),
-    /// A transfer of the leadership.
+    /// Transfers leadership to the given peer.
     Transfer(u64),
-    /// An election, now.
+    /// Starts an election immediately.
     Campaign,
 }
 
-/// What a process tells clients and checkers.
+/// An event that a node reports to the clients and checkers.
 #[derive(Clone, Debug)]
 pub(crate) enum Report {
-    /// The peer starts with these numbers and this state.
+    /// The peer started with the given indexes and state fingerprint.
     Started { peer: u64, numbers: Numbers, fingerprint: u64 },
-    /// It has told others that it votes for `candidate` in `term`.
+    /// The peer sent a vote for `candidate` in `term`.
     Voted { peer: u64, term: u64, candidate: u64 },
-    /// It leads in `term`.
+    /// The peer became the leader in `term`.
     Leads { peer: u64, term: u64 },
-    /// It does not lead (any more).
+    /// The peer became a follower.
     Follows,
-    /// It does not lead, and wants to.
+    /// The peer became a candidate or pre-candidate.
     Campaigns,
-    /// It has told `leader` that it follows.
+    /// The peer sent a heartbeat response to `leader`.
     Confirms { leader: u64 },
-    /// It knows an entry to be committed, in its term `known_in`.
+    /// The peer committed an entry while in term `known_in`.
     Committed { peer: u64, known_in: u64, entry: Entry },
-    /// It has applied an entry.
+    /// The peer applied an entry.
     Applied { peer: u64, index: u64, fingerprint: u64 },
-    /// It has a state from a snapshot.
+    /// The peer restored its state from a snapshot.
     Restored { peer: u64, index: u64, fingerprint: u64 },
-    /// Where it is.
+    /// The peer's current term and indexes.
     Numbers { peer: u64, numbers: Numbers },
-    /// These are durable.
+    /// The peer's hard state became durable.
     Durable { peer: u64, numbers: Numbers },
-    /// A change of the members has been applied.
+    /// The peer applied a new configuration.
     Members { index: u64, conf: ConfState },
-    /// The write of `value` is committed and applied, at `index`.
+    /// The write of `value` was committed and applied at `index`.
     Written { value: u64, index: u64 },
-    /// The write of `value` will never happen: another entry is in its place at `index`.
+    /// The write of `value` definitely failed, because a different entry was committed at `index`.
     Lost { value: u64, index: u64 },
-    /// The write of `value` was not taken.
+    /// The write of `value` was rejected.
     Refused { value: u64 },
-    /// The answer to a read.
+    /// A read completed.
     Read { id: u64, value: u64 },
-    /// A read that has to be asked again.
+    /// A read was rejected and must be retried.
     ReadRefused { id: u64 },
-    /// The core refused what another one has said.
+    /// The core broke its contract, for example by rejecting a valid message.
     Broken { peer: u64, error: String },
 }
 
-/// A Ready in a few words.
+/// Summarises a Ready for the trace.
 pub(super) fn words(ready: &Ready) -> String {
     let mut words = format!("{}", ready.number);
     if let Some(HardState { term, vote, commit }) = ready.hard_state {

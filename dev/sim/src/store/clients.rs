@@ -1,8 +1,10 @@
-//! Clients: each does one thing after the other and finds its way by a cache of routes that may be old.
+//! Non-transactional clients. Each one issues a single operation at a time and routes it using a
+//! region cache that may be stale.
 //!
-//! A client never asks the world where something is. It believes what placement last heard and what stores answer, and
-//! sometimes, on purpose, what it believed before that: stale routes, stale epochs, requests to followers. An answer
-//! that comes after the client has lost its patience is still an answer; what never comes stays open.
+//! A client never inspects the true cluster state. It relies on the scheduler's view and on the
+//! stores' responses. Sometimes it deliberately uses an outdated route, which sends stale epochs or
+//! targets followers. A response that arrives after the timeout is still recorded in the history.
+//! An operation that never gets a response stays indeterminate.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,17 +27,17 @@ use crate::{
     world::network::exponential,
 };
 
-/// Routes that were true once and are kept to be used again.
+/// The number of outdated routes that a client keeps for deliberate reuse.
 const OLD_ROUTES: usize = 16;
 
-/// A region and who is believed to lead it.
+/// A cached region and its presumed leader.
 #[derive(Clone, Debug)]
 struct Route {
     region: Region,
     leader: Option<Peer>,
 }
 
-/// What is under way.
+/// An in-flight request.
 #[derive(Clone, Debug)]
 struct Pending {
     thread: usize,
@@ -49,7 +51,7 @@ enum What {
         key: usize,
         operation: Operation,
     },
-    /// Keys of a range, each with its read.
+    /// A range read, with one history operation per key in the range.
     Read {
         keys: Vec<(usize, Operation)>,
         end: Bytes,
@@ -57,36 +59,37 @@ enum What {
     },
 }
 
-/// One client.
+/// The state of one client.
 #[derive(Debug, Default)]
 struct Thread {
-    /// By their first keys. They may overlap.
+    /// Cached routes by start key. Their ranges may overlap.
     routes: BTreeMap<Bytes, Route>,
     old: VecDeque<Route>,
     waits_for: Option<Token>,
-    /// A scan that goes on from here to there.
+    /// The remaining range of a scan in progress.
     scan: Option<KeyRange>,
 }
 
-/// All clients, and what they saw.
+/// All clients and the histories that they recorded.
 #[derive(Debug)]
 pub(super) struct Clients {
     rng: Rng,
     options: Options,
     names: Vec<Bytes>,
     histories: Vec<History>,
-    /// What each key was last seen to hold.
+    /// The likely current value of each key, used as the expected value for compare-and-swap.
     last: Vec<u64>,
     threads: Vec<Thread>,
     pending: BTreeMap<Token, Pending>,
     last_value: u64,
     last_moment: u64,
-    /// Keys that still have to be written and read, in the end.
+    /// Keys that the liveness check still needs, each with whether it has been written and read.
     todo: BTreeMap<usize, (bool, bool)>,
     stops: bool,
 }
 
-/// The name of a key. Encoded as those of transactions are, so that regions may be cut at it.
+/// Returns the key with the given index. It is encoded like a transactional key, so that it is a
+/// valid split key.
 fn name(key: usize) -> Bytes {
     types::key::encode(format!("k{key:04}").as_bytes())
 }
@@ -112,35 +115,35 @@ impl Clients {
         &self.names
     }
 
-    /// A moment that was never before.
+    /// Returns a unique, increasing logical time for the history.
     fn moment(&mut self) -> u64 {
         self.last_moment += 1;
         self.last_moment
     }
 
-    /// Every client begins.
+    /// Starts all clients.
     pub(super) fn begin(&mut self, world: &mut World) {
         for thread in 0..self.threads.len() {
             self.later(world, thread);
         }
     }
 
-    /// Nothing new is begun.
+    /// Stops the clients from issuing new operations.
     pub(super) fn stop(&mut self) {
         self.stops = true;
     }
 
-    /// From now on these keys have to be written and read, each once at least.
+    /// Requires each of `keys` to be written and read at least once from now on.
     pub(super) fn demand(&mut self, keys: impl Iterator<Item = usize>) {
         self.todo = keys.map(|key| (key, (false, false))).collect();
     }
 
-    /// Keys that were demanded and not yet served.
+    /// Returns the number of required keys that have not been both written and read yet.
     pub(super) fn unserved(&self) -> usize {
         self.todo.len()
     }
 
-    /// A key that was not served yet, and whether it was written and read.
+    /// Returns one outstanding required key, and whether it has been written and read.
     pub(super) fn first_unserved(&self) -> Option<(Bytes, (bool, bool))> {
         self.todo.iter().next().map(|(key, done)| (self.names[*key].clone(), *done))
     }
@@ -151,7 +154,7 @@ impl Clients {
         world.schedule(delay, Action::Client(thread));
     }
 
-    /// A client that has thought enough does something.
+    /// Issues a client's next operation.
     pub(super) fn act(&mut self, world: &mut World, thread: usize) {
         if self.stops {
             return;
@@ -168,7 +171,7 @@ impl Clients {
             (_, false) => {
                 self.threads[thread].scan = None;
                 let at = index(&mut self.rng, self.todo.len());
-                let (key, (written, _)) = self.todo.iter().nth(at).expect("it is not empty");
+                let (key, (written, _)) = self.todo.iter().nth(at).expect("index should be within the required keys");
                 (*key, *written)
             }
         };
@@ -186,7 +189,7 @@ impl Clients {
         }
     }
 
-    /// How to get to a key, as this client believes.
+    /// Returns a route for `key` from the client's cache, or from the scheduler on a cache miss.
     fn route(&mut self, world: &World, thread: usize, key: &Bytes) -> Option<Route> {
         let stale = self.rng.chance(self.options.stale_routes);
         let client = &mut self.threads[thread];
@@ -263,7 +266,7 @@ impl Clients {
         }
         let range = match &self.threads[thread].scan {
             Some(range) => KeyRange::new(first, range.end.clone()).intersect(&route.region.range),
-            // The shortest range with the key.
+            // A point read uses the smallest range that contains the key.
             None => {
                 let mut end = first.to_vec();
                 end.push(0);
@@ -313,7 +316,7 @@ impl Clients {
         world.request(delay, store, request, wanted);
     }
 
-    /// A client has waited long for an answer.
+    /// Handles a request timeout. The client drops the cached route and moves on.
     pub(super) fn gives_up(&mut self, world: &mut World, thread: usize, token: Token) {
         let client = &mut self.threads[thread];
         if client.waits_for == Some(token) {
@@ -327,7 +330,7 @@ impl Clients {
         }
     }
 
-    /// An answer has come.
+    /// Handles a response.
     pub(super) fn hears(&mut self, world: &mut World, token: Token, fate: &Fate) {
         let Some(pending) = self.pending.remove(&token) else { return };
         let end = self.moment();
@@ -338,7 +341,7 @@ impl Clients {
         }
         let client = &mut self.threads[thread];
         if matches!(fate, Fate::Unheard) {
-            // Nobody is there: placement is asked again.
+            // The store was unreachable, so fetch the route from the scheduler again.
             let old = client.routes.remove(&pending.region.range.start);
             client.retire(old);
         }
@@ -357,7 +360,7 @@ impl Clients {
         }
     }
 
-    /// What an answer says of the keys.
+    /// Records a response in the histories of its keys.
     fn notes(&mut self, world: &mut World, pending: &Pending, fate: &Fate, end: u64) {
         match (&pending.what, fate) {
             (What::Write { key, operation }, Fate::Written(before)) => {
@@ -368,7 +371,8 @@ impl Clients {
                 if let Some(value) = before {
                     self.last[*key] = value;
                 }
-                // A swap has a good chance with what was just written.
+                // Sometimes expect the most recently written value, which gives the next swap a
+                // good chance to succeed.
                 if self.rng.chance(0.5) {
                     self.last[*key] = self.last_value;
                 }
@@ -391,7 +395,7 @@ impl Clients {
                     self.serve(*key, |done| done.1 = true);
                 }
                 if let Some((key, _)) = found.next() {
-                    world.outside.judge.fails("scans give keys of clients", format!("{key:?}"));
+                    world.outside.judge.fails("scans return only client keys", format!("{key:?}"));
                 }
                 count("reads_answered");
                 count_all("scans", u64::from(keys.len() > 1));
@@ -408,7 +412,7 @@ impl Clients {
                 world
                     .outside
                     .judge
-                    .fails("an answer fits its question", format!("{pending:?}: {fate:?}"));
+                    .fails("response matches request", format!("{pending:?}: {fate:?}"));
             }
         }
     }
@@ -422,7 +426,7 @@ impl Clients {
         }
     }
 
-    /// What an error says of routes.
+    /// Updates the client's region cache based on a region error.
     fn learns_from(&mut self, thread: usize, region: &Region, error: &RegionError) {
         let start = &region.range.start;
         match error {
@@ -464,7 +468,7 @@ impl Clients {
         }
     }
 
-    /// What every key holds in the end: a last read of each, after everything. Then the verdict about all that was seen.
+    /// Appends a final read of each key's stored value to its history, then checks all histories.
     pub(super) fn finish(&mut self, held: &BTreeMap<Bytes, Bytes>) -> Verdict {
         for key in 0..self.names.len() {
             let (begin, end) = (self.moment(), self.moment());
@@ -475,7 +479,7 @@ impl Clients {
         self.judge()
     }
 
-    /// Whether everything that was answered has an explanation.
+    /// Checks that the history of every key is linearizable.
     pub(super) fn judge(&self) -> Verdict {
         for (key, history) in self.histories.iter().enumerate() {
             history.check().map_err(|violation| {
@@ -486,7 +490,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Operations that were judged, and those of them without answer.
+    /// Returns the total number of recorded operations and the number of indeterminate ones.
     pub(super) fn operations(&self) -> (u64, u64) {
         let count = |count: fn(&History) -> usize| self.histories.iter().map(count).sum::<usize>();
         (count(History::len) as u64, count(History::open) as u64)
@@ -504,7 +508,7 @@ impl Thread {
     }
 }
 
-/// Whether a member votes, now or before a joint change ends.
+/// Returns true if `peer` is a voter in either half of the configuration.
 pub(super) fn votes(peer: &Peer) -> bool {
     peer.role != PeerRole::Learner
 }

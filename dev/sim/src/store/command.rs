@@ -1,4 +1,4 @@
-//! What clients write, and the state machine that carries it out.
+//! The write commands of non-transactional clients, and the state machine that applies them.
 
 use raftstore::{Machine, apply::Changes};
 use storage::Entries;
@@ -14,14 +14,14 @@ const DELETE: u8 = 1;
 const SWAP: u8 = 2;
 const TXN: u8 = 3;
 
-/// A change of one key.
+/// A single-key write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    /// Writes this value.
+    /// Writes the value.
     Put(u64),
-    /// Removes what is there.
+    /// Deletes the key.
     Delete,
-    /// Writes `new` if `expected` is there.
+    /// Writes `new` if the current value is `expected` (compare-and-swap).
     Swap { expected: Option<u64>, new: u64 },
 }
 
@@ -39,23 +39,24 @@ impl Command {
     }
 }
 
-/// An entry of `storage`, among those of clients without transactions.
+/// Tags a `storage` entry, so that the state machine can distinguish it from a non-transactional
+/// command.
 pub(super) fn of_txn(entry: &Bytes) -> Bytes {
     [&[TXN], &entry[..]].concat().into()
 }
 
-/// The state machine of every replica.
+/// The state machine that every replica runs.
 #[derive(Debug)]
 pub(super) struct Kv {
-    /// Bytes of each value beside its number.
+    /// The number of filler bytes in each value.
     pub(super) padding: usize,
-    /// What entries of transactions mean.
+    /// Applies transactional entries.
     pub(super) entries: Entries,
     pub(super) history: SharedHistory,
 }
 
 impl Machine for Kv {
-    /// What was there before; 0: nothing.
+    /// The previous value, or 0 if the key did not exist.
     type Answer = u64;
 
     fn installing(&mut self, safe_point: TimeStamp) {
@@ -78,7 +79,7 @@ impl Machine for Kv {
             Ok::<_, types::codec::DecodeError>((key, expected, new))
         };
         let (key, expected, new) =
-            parse(&mut Reader::new(command)).expect("commands arrive as they were sent");
+            parse(&mut Reader::new(command)).expect("command should decode");
         let cf = Cf::Default;
         let before = changes.get(cf, &key)?.map_or(0, |bytes| value_of(&bytes));
         if expected.is_none_or(|expected| expected == before) {
@@ -91,17 +92,17 @@ impl Machine for Kv {
     }
 }
 
-/// A value as it is stored: its number, and bytes that follow from it.
+/// Encodes a value as its number followed by filler bytes that are derived from it.
 fn stored(value: u64, padding: usize) -> Bytes {
     let mut bytes = value.to_be_bytes().to_vec();
     bytes.resize(8 + padding, value as u8);
     bytes.into()
 }
 
-/// The number of a stored value.
+/// Decodes a stored value and verifies its filler bytes.
 pub(super) fn value_of(bytes: &[u8]) -> u64 {
-    let (number, padding) = bytes.split_first_chunk().expect("a stored value has a number");
+    let (number, padding) = bytes.split_first_chunk().expect("stored value should have at least 8 bytes");
     let value = u64::from_be_bytes(*number);
-    assert!(padding.iter().all(|byte| *byte == value as u8), "a stored value is whole");
+    assert!(padding.iter().all(|byte| *byte == value as u8), "stored value is corrupt");
     value
 }

@@ -1,7 +1,7 @@
-//! What must hold of stores at every moment.
+//! Checks the safety invariants of the stores throughout a run.
 //!
-//! The judge hears what stores do and looks into their engines when regions have changed. What clients saw is judged by
-//! `check::history`.
+//! The checker observes store events and inspects the engines whenever regions change. Client
+//! histories are checked separately by `check::history`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,57 +25,60 @@ use crate::{
     world::Life,
 };
 
-/// Pairs of all families, in the order of families and keys.
+/// Key-value pairs from all column families, ordered by column family and then by key.
 pub(super) type Pairs = Vec<(Cf, Bytes, Bytes)>;
 
-/// For so long timestamps may stand still after a start, which begins above all that were reserved.
+/// How long physical timestamps may stall after a scheduler starts, because it resumes above the
+/// previously reserved window.
 const PAUSE: Duration = Duration::from_secs(4);
 
-/// So many timestamps may be skipped when a store tells late what it has seen.
+/// How far timestamps may jump ahead when a store is late to report the highest timestamp it has
+/// seen.
 const SKIPPED: Duration = Duration::from_secs(240);
 
-/// The state of a region is compared at every index that is a multiple of this.
+/// Replicas are compared at every applied index that is a multiple of this.
 const COMPARED: u64 = 16;
 
-/// The latest peer of a region on a store.
+/// The most recent peer of a region on a store.
 #[derive(Clone, Copy, Debug)]
 struct Lived {
     peer: PeerId,
-    /// It knew its region.
+    /// Whether the peer was ever initialised with its region.
     had_data: bool,
 }
 
-/// Hears what happens.
+/// The invariant checker for a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Judge {
-    /// The first property that did not hold.
+    /// The first violation.
     violation: Option<Violation>,
     leaders: BTreeMap<RegionId, Leaders>,
     committed: BTreeMap<RegionId, Committed>,
-    /// Regions that have lost their majority for good, and may go on with one peer.
+    /// Regions that have permanently lost their quorum and may be recovered by forcing a leader.
     alone: BTreeSet<RegionId>,
-    /// The content of a region at an index.
+    /// The content hash of each region at each compared index.
     contents: BTreeMap<(RegionId, u64), u64>,
-    /// Every region that ever was.
+    /// Every version of every region seen so far.
     regions: BTreeMap<(RegionId, RegionEpoch), Region>,
-    /// Where each peer lives.
+    /// The region and store of each peer.
     peers: BTreeMap<PeerId, (RegionId, StoreId)>,
-    /// The newest epoch that a peer has known since its store was started.
+    /// The highest epoch that each peer has had since its store started.
     epochs: BTreeMap<(StoreId, PeerId), RegionEpoch>,
-    /// The latest peer of a region on a store since the store was started.
+    /// The most recent peer of each region on each store, since that store started.
     lived: BTreeMap<(StoreId, RegionId), Lived>,
-    /// The latest timestamp that the scheduler has given to anybody.
+    /// The highest timestamp that the scheduler has issued.
     timestamp: TimeStamp,
-    /// All of them.
+    /// All issued timestamps.
     timestamps: BTreeSet<TimeStamp>,
-    /// The first one since somebody leads the schedulers, and when that was by his clock.
+    /// The first timestamp from the current scheduler leader, with the leader's process and its
+    /// clock reading at that time.
     first: Option<(Life, Duration, TimeStamp)>,
-    /// The ids that the scheduler has given to anybody.
+    /// All ids that the scheduler has issued.
     ids: BTreeSet<u64>,
 }
 
 impl Judge {
-    /// Something did not hold.
+    /// Records a violation of `property`.
     pub(super) fn fails(&mut self, property: &'static str, details: impl Into<String>) {
         self.keep(Err(Violation::new(property, details)));
     }
@@ -86,23 +89,24 @@ impl Judge {
         }
     }
 
-    /// What did not hold, if something did not.
+    /// Takes the recorded violation, if there is one.
     pub(super) fn verdict(&mut self) -> Result<(), Violation> {
         self.violation.take().map_or(Ok(()), Err)
     }
 
-    /// The latest timestamp that somebody has.
+    /// Returns the highest issued timestamp.
     pub(super) fn latest_timestamp(&self) -> TimeStamp {
         self.timestamp
     }
 
-    /// Another scheduler leads, or the same one again.
+    /// Records that a scheduler leader was elected or re-elected.
     pub(super) fn hears_of_leader(&mut self) {
         count("schedulers_elected");
         self.first = None;
     }
 
-    /// The scheduler gives a timestamp to somebody. `known` was the latest one when he asked.
+    /// Checks a timestamp issued by the scheduler. `known` was the highest issued timestamp when
+    /// the request was sent.
     pub(super) fn hears_timestamp(
         &mut self,
         timestamp: TimeStamp,
@@ -110,32 +114,33 @@ impl Judge {
         (life, now): (Life, Duration),
     ) {
         if timestamp <= known {
-            self.fails("timestamps never go back", format!("{timestamp} after {known}"));
+            self.fails("timestamps are monotonic", format!("{timestamp} after {known}"));
         }
         if !self.timestamps.insert(timestamp) {
-            self.fails("no timestamp comes twice", format!("{timestamp}"));
+            self.fails("timestamps are unique", format!("{timestamp}"));
         }
         self.timestamp = self.timestamp.max(timestamp);
         self.first = self.first.filter(|(known, ..)| *known == life);
         let (_, since, first) = *self.first.get_or_insert((life, now, timestamp));
-        // Answers may overtake each other.
+        // Responses may be reordered, so the subtraction saturates.
         let passed = timestamp.physical_ms().saturating_sub(first.physical_ms());
         let (passed, time) = (Duration::from_millis(passed), now.saturating_sub(since));
         if passed + PAUSE < time * 9 / 10 || time * 11 / 10 + SKIPPED < passed {
-            let details = format!("{timestamp} comes {time:?} after {first}");
-            self.fails("timestamps pass as time does", details);
+            let details = format!("{timestamp} was issued {time:?} after {first}");
+            self.fails("timestamps track physical time", details);
         }
     }
 
-    /// The scheduler gives ids to somebody.
+    /// Checks ids issued by the scheduler.
     pub(super) fn hears_ids(&mut self, ids: Vec<u64>) {
         if let Some(twice) = ids.into_iter().find(|id| !self.ids.insert(*id)) {
-            self.fails("no id comes twice", format!("{twice}"));
+            self.fails("ids are unique", format!("{twice}"));
         }
     }
 
-    /// The scheduler has old data: ids that no store has heard of may come again. So may that of a peer which was added, and
-    /// removed before it had data: nobody remembers it.
+    /// Relaxes the id checks after the scheduler's disk is rolled back. Ids that no store has seen
+    /// may then be issued again. So may the id of a peer that was removed before it was
+    /// initialised, because no store has a record of it.
     pub(super) fn forgets_ids(&mut self) {
         self.ids.clear();
         let newest: BTreeMap<RegionId, &Region> =
@@ -145,29 +150,30 @@ impl Judge {
         self.peers.retain(|peer, _| members.contains(peer));
     }
 
-    /// Terms that had a leader, over all regions.
+    /// Returns the number of terms that had a leader, summed over all regions.
     pub(super) fn elections(&self) -> u64 {
         self.leaders.values().map(Leaders::elections).sum()
     }
 
-    /// Entries that were committed, over all regions.
+    /// Returns the number of committed entries, summed over all regions.
     pub(super) fn committed(&self) -> u64 {
         self.committed.values().map(|log| log.last() - state::FIRST_INDEX).sum()
     }
 
-    /// Regions that ever were.
+    /// Returns the number of regions that have committed any entry.
     pub(super) fn regions(&self) -> u64 {
         self.committed.len() as u64
     }
 
-    /// A store has been started: what its peers know may be older than before.
+    /// Records a store start. Its peers may have recovered an older state than they had before.
     pub(super) fn starts(&mut self, store_id: StoreId, process: &StoreProcess) {
         self.epochs.retain(|(store, _), _| *store != store_id);
         self.lived.retain(|(store, _), _| *store != store_id);
         self.sees_regions(store_id, &process.store);
     }
 
-    /// A peer leads.
+    /// Checks election safety and leader completeness if the store's peer of `region` is the
+    /// leader.
     pub(super) fn leads(&mut self, region: RegionId, process: &StoreProcess) {
         let Some(status) = process.store.raft_status(region) else { return };
         if status.role != raft::RoleKind::Leader {
@@ -183,13 +189,14 @@ impl Judge {
         self.keep(verdict.map_err(|violation| of_region(region, violation)));
     }
 
-    /// A region is about to be brought back by one peer, without those that it has lost.
+    /// Records that `region` is about to be recovered from a single surviving peer.
     pub(super) fn may_go_on_alone(&mut self, region: RegionId) {
         self.alone.insert(region);
     }
 
-    /// A peer says in some term that entries are committed. Without a term it carries out the rest of its log, to go on alone:
-    /// what the lost ones had committed in place of that is lost with them.
+    /// Checks entries that a peer committed while in `term`. A term of `None` means that a forced
+    /// leader is applying the rest of its log. Any different entries that the lost peers had
+    /// committed at those indexes are then forgotten.
     pub(super) fn commits(
         &mut self,
         region: RegionId,
@@ -216,14 +223,15 @@ impl Judge {
         }
     }
 
-    /// The applier of a store has done something; its engine has it, and the store does not know it yet.
+    /// Checks the results of an apply batch. They are already in the engine, but the store has not
+    /// received them yet.
     pub(super) fn applies(
         &mut self,
         store_id: StoreId,
         engine: &dyn Engine,
         results: &[Applied<Answer>],
     ) {
-        let snapshot = engine.snapshot().expect("the memory engine has snapshots");
+        let snapshot = engine.snapshot().expect("memory engine snapshot should succeed");
         let mut moved = false;
         for applied in results {
             for effect in &applied.effects {
@@ -235,7 +243,7 @@ impl Judge {
                     Effect::Installed { .. } => count("snapshots_installed"),
                     Effect::Destroyed => count("peers_destroyed"),
                     Effect::Alone { region } => self.begins_alone(region.id, applied.state.index),
-                    #[allow(unreachable_patterns, reason = "effects are added to")]
+                    #[allow(unreachable_patterns, reason = "more effects may be added")]
                     _ => {}
                 }
             }
@@ -249,7 +257,8 @@ impl Judge {
         }
     }
 
-    /// A region is one peer's, under another epoch at the index where it was: whatever the lost ones had beyond that is nobody's.
+    /// Records that a forced leader took over a region under a new epoch at `index`. Forgets
+    /// everything that the lost peers had beyond that index.
     fn begins_alone(&mut self, region: RegionId, index: u64) {
         self.contents.retain(|(id, _), _| *id != region);
         self.leaders.remove(&region);
@@ -258,7 +267,7 @@ impl Judge {
         }
     }
 
-    /// Equal states at equal indexes.
+    /// Checks that all replicas of a region have the same content at the same applied index.
     fn compare_content(
         &mut self,
         store_id: StoreId,
@@ -266,7 +275,7 @@ impl Judge {
         applied: &Applied<Answer>,
     ) {
         let region_id = applied.region_id;
-        // A later task of the same batch may have moved it on.
+        // A later task in the same batch may have advanced the region further.
         let now = state::apply_state(snapshot, region_id).ok().flatten();
         let Ok(Some(found)) = state::region_state(snapshot, region_id) else { return };
         if found.state != PeerState::Normal || now != Some(applied.state) {
@@ -279,14 +288,14 @@ impl Judge {
         count("contents_compared");
         if first != content {
             let details =
-                format!("region {region_id} at {index}: store {store_id} differs from others");
-            self.fails("equal states at equal indexes", details);
+                format!("region {region_id} on store {store_id} differs from other replicas at index {index}");
+            self.fails("state machine safety", details);
         }
     }
 
-    /// No two live regions of an engine overlap.
+    /// Checks that the live regions in an engine do not overlap.
     fn look_at_engine(&mut self, store_id: StoreId, snapshot: &dyn Snapshot) {
-        let states = state::region_states(snapshot).expect("the memory engine can be read");
+        let states = state::region_states(snapshot).expect("memory engine read should succeed");
         let mut live: Vec<Region> = states
             .into_iter()
             .filter(|found| found.state == PeerState::Normal)
@@ -298,7 +307,7 @@ impl Judge {
             if end.is_empty() || pair[1].range.start < *end {
                 let details =
                     format!("engine of store {store_id}: {:?} and {:?}", pair[0], pair[1]);
-                self.fails("ranges on a store never overlap", details);
+                self.fails("regions on a store never overlap", details);
             }
         }
         for region in live {
@@ -306,7 +315,8 @@ impl Judge {
         }
     }
 
-    /// A peer is gone. If it was only spoken to, somebody older may be before anybody looks again.
+    /// Records that a peer was destroyed. If it was uninitialised, a peer with a lower id may be
+    /// created before the next check.
     pub(super) fn sees_gone(&mut self, store_id: StoreId, region_id: RegionId) {
         let key = (store_id, region_id);
         if self.lived.get(&key).is_some_and(|latest| !latest.had_data) {
@@ -314,8 +324,9 @@ impl Judge {
         }
     }
 
-    /// Ids grow: a peer of a region is never followed by one that is older, whatever a store hears late. Who was only spoken
-    /// to may be, after it has gone: it has left nothing but votes.
+    /// Checks that a store never replaces a peer with one that has a lower id, even when messages
+    /// are delayed. A destroyed uninitialised peer is exempt, because it leaves nothing behind but
+    /// its votes.
     pub(super) fn sees_peers(&mut self, store_id: StoreId, store: &Store<Answer>) {
         let is_there = |region: RegionId| store.applied(region).is_some();
         self.lived.retain(|(store, region), latest| {
@@ -327,8 +338,8 @@ impl Judge {
             if peer < latest.peer {
                 let latest = latest.peer;
                 let details =
-                    format!("store {store_id}, region {region}: {peer} lives there after {latest}");
-                self.keep(Err(Violation::new("a peer is never followed by an older one", details)));
+                    format!("store {store_id}, region {region}: peer {peer} was created after peer {latest}");
+                self.keep(Err(Violation::new("peer ids on a store only increase", details)));
                 return;
             }
             if latest.peer < peer {
@@ -342,10 +353,10 @@ impl Judge {
         }
     }
 
-    /// The regions of a store may have changed.
+    /// Checks a store's regions after they may have changed.
     pub(super) fn sees_regions(&mut self, store_id: StoreId, store: &Store<Answer>) {
         if let Err(both) = store.check_ranges() {
-            self.fails("ranges on a store never overlap", format!("store {store_id}: {both:?}"));
+            self.fails("regions on a store never overlap", format!("store {store_id}: {both:?}"));
         }
         self.sees_peers(store_id, store);
         let regions: Vec<Region> = store.regions().cloned().collect();
@@ -356,21 +367,22 @@ impl Judge {
             let now = region.epoch;
             if now.conf_ver < newest.conf_ver || now.version < newest.version {
                 let details =
-                    format!("peer {} of region {}: {newest}, then {now}", own.id, region.id);
-                self.fails("epochs only grow", details);
+                    format!("epoch of peer {} of region {} regressed from {newest} to {now}", own.id, region.id);
+                self.fails("epochs are monotonic", details);
             } else {
                 *newest = now;
             }
         }
     }
 
-    /// A region as some store knows it: an epoch says everything of it, and a peer id is of one peer.
+    /// Checks one store's view of a region. The epoch must determine the peers and the range, and
+    /// each peer id must identify a single peer.
     fn sees(&mut self, store_id: StoreId, region: &Region) {
         match self.regions.get(&(region.id, region.epoch)) {
             Some(known) if known == region => return,
             Some(known) => {
-                let details = format!("store {store_id} has {region:?}, others {known:?}");
-                self.fails("an epoch says who the members are and what the range is", details);
+                let details = format!("store {store_id} has {region:?}, but other stores have {known:?}");
+                self.fails("epoch determines peers and range", details);
             }
             None => {
                 self.regions.insert((region.id, region.epoch), region.clone());
@@ -380,13 +392,13 @@ impl Judge {
             let home = (region.id, peer.store_id);
             let known = *self.peers.entry(peer.id).or_insert(home);
             if known != home {
-                let details = format!("peer {}: {known:?}, then {home:?}", peer.id);
-                self.fails("a peer id is never used again", details);
+                let details = format!("peer {} was used for both {known:?} and {home:?}", peer.id);
+                self.fails("peer ids are never reused", details);
             }
         }
     }
 
-    /// The numbers of a region on a store are in order: truncated <= applied <= committed <= last.
+    /// Checks that a peer's indexes satisfy `truncated <= applied <= committed <= last`.
     pub(super) fn sees_numbers(
         &mut self,
         store_id: StoreId,
@@ -399,7 +411,8 @@ impl Judge {
             return;
         }
         let numbers = [status.first_index - 1, applied.index, status.committed, status.last_index];
-        // A snapshot that is being installed is committed already.
+        // While a snapshot is being installed, the log is already truncated beyond the applied
+        // index.
         let installs = applied.index < status.first_index - 1;
         if !installs && !numbers.is_sorted() {
             let details = format!("store {store_id}, region {region}: {numbers:?}");
@@ -413,7 +426,7 @@ fn of_region(region: RegionId, violation: Violation) -> Violation {
     Violation { details, ..violation }
 }
 
-/// A number that stands for the pairs of a range.
+/// Returns a hash of all key-value pairs in `range`.
 pub(super) fn content_of(snapshot: &dyn Snapshot, range: &KeyRange) -> u64 {
     let mut hash = 0;
     walk(snapshot, range, |_, pair| {
@@ -423,7 +436,7 @@ pub(super) fn content_of(snapshot: &dyn Snapshot, range: &KeyRange) -> u64 {
     hash
 }
 
-/// The pairs of a range.
+/// Returns all key-value pairs in `range`.
 pub(super) fn pairs(snapshot: &dyn Snapshot, range: &KeyRange) -> Pairs {
     let mut pairs = Vec::new();
     walk(snapshot, range, |cf, pair| pairs.push((cf, pair.key_bytes(), pair.value_bytes())));
@@ -442,5 +455,5 @@ fn walk(snapshot: &dyn Snapshot, range: &KeyRange, mut see: impl FnMut(Cf, &dyn 
         }
         Ok(())
     };
-    walk().expect("the memory engine can be read");
+    walk().expect("memory engine read should succeed");
 }

@@ -1,4 +1,4 @@
-//! What runs on the machines of this world, stores and schedulers, and what their disks keep.
+//! The process types of the cluster simulation (stores and schedulers) and their disks.
 
 use std::{path::Path, sync::Arc};
 
@@ -15,34 +15,34 @@ use crate::{
     world::{Context, Disk, Files, MachineId, Node, Rest, Time, Traced},
 };
 
-/// What a store answers a write: what was there before, 0 for nothing.
+/// A store's response to a write: the previous value, or 0 if the key did not exist.
 pub(super) type Answer = u64;
 
-/// What a process may do.
+/// The context in which a process handles an input.
 pub(super) type Hands<'a> = Context<'a, Process>;
 
-/// What runs on a machine.
+/// The process that runs on a machine.
 pub(super) enum Process {
-    /// A store.
+    /// A store process.
     Store(Box<StoreProcess>),
-    /// A scheduler.
+    /// A scheduler process.
     Scheduler(Box<SchedulerProcess<Process>>),
 }
 
-/// What happens to a process.
+/// An input to a process.
 pub(super) enum Input {
-    /// To a store.
+    /// An input to a store.
     Store(Event),
-    /// To a scheduler.
+    /// An input to a scheduler.
     Scheduler(scheduler::Input<Process>),
 }
 
-/// What one machine sends to another.
+/// A network message between two machines.
 #[derive(Clone)]
 pub(super) enum Mail {
-    /// A store to another.
+    /// A message between stores.
     OfStore(Letter),
-    /// A scheduler to another.
+    /// A message between scheduler members.
     OfScheduler(scheduler::Letter),
 }
 
@@ -106,7 +106,7 @@ impl Node for Process {
                 goes_on(done, context);
             }
             (Process::Store(_), Input::Scheduler(_)) | (Process::Scheduler(_), Input::Store(_)) => {
-                unreachable!("machines keep their roles")
+                unreachable!("input does not match the machine's process type")
             }
         }
     }
@@ -135,7 +135,7 @@ impl Node for Process {
 }
 
 impl Process {
-    /// The applier of a store does nothing before `until`.
+    /// Stalls the store's applier until `until`. Has no effect on a scheduler.
     pub(super) fn stall_applier(&mut self, until: Time) {
         if let Process::Store(store) = self {
             store.applier_stalled_until = until;
@@ -143,7 +143,8 @@ impl Process {
     }
 }
 
-/// A scheduler has done something. It ends if it can't go on, or is no member any more.
+/// Handles the result of a scheduler call. The process exits if the call failed or if the member
+/// was removed.
 pub(super) fn goes_on(done: ::scheduler::Result<()>, context: &mut Hands<'_>) {
     let Err(error) = done else { return };
     let machine = context.machine();
@@ -152,11 +153,11 @@ pub(super) fn goes_on(done: ::scheduler::Result<()>, context: &mut Hands<'_>) {
     {
         context.stop();
     } else {
-        fails(context, "the scheduler goes on", &error.to_string());
+        fails(context, "scheduler keeps running", &error.to_string());
     }
 }
 
-/// An operation of the disk has failed, or a process says that it can't go on. It ends.
+/// Stops a process after a fatal error. The error is a violation unless a disk fault was injected.
 pub(super) fn fails(context: &mut Hands<'_>, property: &'static str, error: &str) {
     let machine = context.machine();
     context.line(|| format!("{property}: {error}"));
@@ -166,7 +167,7 @@ pub(super) fn fails(context: &mut Hands<'_>, property: &'static str, error: &str
     context.stop();
 }
 
-/// The files and the engine of a machine.
+/// A machine's persistent state: its files and its storage engine.
 #[derive(Debug)]
 pub(super) struct Disks {
     pub(super) files: Files,
@@ -178,7 +179,7 @@ impl Disk for Disks {
         let fs = files.fs();
         let made =
             fs.create_dir_all(Path::new("/store")).and_then(|()| fs.sync_dir(Path::new("/")));
-        made.expect("an empty disk takes a folder");
+        made.expect("creating a directory on an empty disk should succeed");
         Disks { files, engine: Arc::new(MemoryEngine::with_journal()) }
     }
 

@@ -1,7 +1,8 @@
-//! Members of the schedulers' group that are replaced, one after the other, while everything goes on.
+//! Replaces scheduler members one at a time while the cluster keeps running.
 //!
-//! An operator sends a member away, or its machine loses its disk. The machine comes back with an empty one, and asks whoever
-//! leads to take it in, as `scheduler-server/members/join.rs` does it. What lives there then is a new member.
+//! Either an admin removes a member, or the member's machine loses its disk. The machine then
+//! restarts with an empty disk and asks the leader to add it as a new member, like
+//! `scheduler-server/members/join.rs` does.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,41 +25,43 @@ use crate::{
     world::{Disk, MachineId, Time},
 };
 
-/// The cluster of this world.
+/// The id and API mode of the simulated cluster.
 pub(super) const CLUSTER: (ClusterId, ApiMode) = (ClusterId(1), ApiMode::V1);
 
-/// How long a machine waits to be taken in before it asks again.
+/// How long a machine waits for the response to a join request before it retries.
 const PATIENCE: Time = 3 * SECOND;
 
-/// How far the replacement of a member is.
+/// The progress of a member replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// It is to be sent away.
+    /// The old member is being removed.
     Leaves,
-    /// Its machine has an empty disk, and wants to be taken in. It has asked then, and waits for the answer.
+    /// The machine has an empty disk and is joining. Holds the send time of the pending join
+    /// request, if any.
     Asks(Option<Time>),
-    /// The new member has no vote yet.
+    /// The new member is still a learner.
     Learns,
 }
 
-/// Who lives on the machines of schedulers.
+/// Tracks which scheduler member runs on which machine.
 #[derive(Debug)]
 pub(super) struct Members {
     machines: Range<MachineId>,
-    /// Where each member lives, or has lived.
+    /// The machine of each current or former member.
     homes: BTreeMap<u64, MachineId>,
-    /// Whose data each machine has.
+    /// The member whose data is on each machine.
     on: BTreeMap<MachineId, u64>,
-    /// Members that were sent away.
+    /// Members that were removed.
     gone: BTreeSet<u64>,
-    /// The machine whose member is being replaced.
+    /// The machine whose member is being replaced, and the progress.
     replaced: Option<(MachineId, Step)>,
-    /// What was said to who asked then: his number, or nothing.
+    /// The latest join response: the send time of its request, and the new member id unless it was
+    /// rejected.
     answered: Option<(Time, Option<u64>)>,
 }
 
 impl Members {
-    /// The first members, on these machines.
+    /// Places the initial members on `machines`.
     pub(super) fn first(machines: Range<MachineId>) -> Members {
         let on: BTreeMap<MachineId, u64> = machines.clone().zip(1..).collect();
         Members {
@@ -71,38 +74,41 @@ impl Members {
         }
     }
 
-    /// Where a member lives or has lived. One that nobody has heard of yet is about to live where there is none.
+    /// Returns the machine of a current or former member. An unknown member is assumed to be the
+    /// one that is joining.
     pub(super) fn home_of(&self, member: u64) -> MachineId {
         let newcomer = self.replaced.map(|(machine, _)| machine);
         let home = self.homes.get(&member).copied().or(newcomer);
         home.unwrap_or(self.machines.start)
     }
 
-    /// The member whose data a machine has.
+    /// Returns the member whose data is on `machine`.
     pub(super) fn on(&self, machine: MachineId) -> Option<Member> {
         let id = *self.on.get(&machine)?;
         Some(Member { id, ..self.first_on(machine) })
     }
 
-    /// The machine whose member is being replaced.
+    /// Returns the machine whose member is being replaced.
     pub(super) fn replaced(&self) -> Option<MachineId> {
         self.replaced.map(|(machine, _)| machine)
     }
 
-    /// A member hears that it is none any more. Whether that can be.
+    /// Records that the member on `machine` learned of its removal. Returns true if that removal
+    /// was expected.
     pub(super) fn hears_that_it_left(&mut self, machine: MachineId) -> bool {
         self.gone.extend(self.on.get(&machine));
         self.replaced == Some((machine, Step::Leaves))
     }
 
-    /// The first member that lived on a machine. Later ones have its address.
+    /// Returns the initial member of `machine`. Its replacements reuse its address.
     fn first_on(&self, machine: MachineId) -> Member {
         first_member((machine - self.machines.start) as u64 + 1)
     }
 }
 
 impl World {
-    /// Goes on with replacing a member of the schedulers' group; or begins to replace one if that may be, and all of them vote.
+    /// Advances the current member replacement. If there is none, starts one provided that
+    /// `may_begin` is set and all members are voters.
     pub(super) fn replace_scheduler(&mut self, may_begin: bool, rng: &mut Rng) {
         let Some(leading) = self.leading_scheduler() else { return };
         let voters = leading.voters().to_vec();
@@ -128,7 +134,7 @@ impl World {
                 self.change_schedulers(Box::new(move |group, now| {
                     let after = match group.remove_member(now, member) {
                         Ok(Answer { after, .. }) => after,
-                        // Nobody has heard the answer.
+                        // An earlier attempt succeeded, but its response was lost.
                         Err(_) if group.has_left(member) => LogPosition::default(),
                         Err(_) => return None,
                     };
@@ -174,16 +180,16 @@ impl World {
                     count("schedulers_replaced");
                 }
             }
-            (Step::Leaves, None) => unreachable!("its data are there until it has left"),
+            (Step::Leaves, None) => unreachable!("a member keeps its data until it is removed"),
         }
     }
 
-    /// Somebody asks the scheduler that leads to change who takes part.
+    /// Sends a membership change to the scheduler leader.
     fn change_schedulers(&mut self, change: Change<Process>) {
         self.reach(0, self.outside.scheduler(), Input::Change(change).into());
     }
 
-    /// A machine gets an empty disk, and wants to be taken in.
+    /// Wipes a scheduler machine's disk and prepares it to join as a new member.
     fn empty_scheduler(&mut self, machine: MachineId) {
         self.crash(machine);
         self.wipe(machine);

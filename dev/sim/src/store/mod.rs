@@ -1,10 +1,15 @@
-//! Stores in the simulator: the real stores, appliers, Raft logs, snapshots and the real scheduler, or a group of three, under
-//! every fault, from one seed.
+//! Simulates a whole cluster under fault injection. It runs the real stores, appliers, Raft logs
+//! and snapshots, and a real scheduler with one or three members.
 //!
-//! `process` is a store on its machine, `machine` what may run on one, `schedulers` how schedulers find each other and are found,
-//! `members` how they are replaced, `orders` what stores and the scheduler tell each other. Outside of machines (`outside`), `clients` write and read by routes that may be old, `txn` moves money in
-//! transactions, `placement` moves what could stay; `judge` hears what stores do, and `check::history` judges what clients
-//! saw. `run` says what a run is, from the first event to the verdict.
+//! - `run` defines the phases of a run.
+//! - `machine` defines the process types and their disks, and `process` drives a store.
+//! - `schedulers` routes requests to the scheduler members, and `members` replaces members.
+//! - `operators` carries heartbeats and operator steps between the stores and the scheduler.
+//! - `harness` holds the shared state outside the machines.
+//! - `clients` reads and writes keys using possibly stale routes, and `txn` runs transactional
+//!   workloads.
+//! - `placement` acts as an admin who splits regions and moves peers at random.
+//! - `invariants` checks the stores, and `check::history` checks the client histories.
 
 mod aims;
 mod clients;
@@ -31,30 +36,30 @@ use crate::nemesis::Plan;
 use raftstore::store::Token;
 use types::RegionId;
 
-/// What happens outside of machines.
+/// A scenario event that occurs outside the machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// A client has thought enough.
+    /// A client's think time has elapsed.
     Client(usize),
-    /// A client has waited long.
+    /// A client's request times out.
     Patience(usize, Token),
-    /// Stores say that they are there.
+    /// The stores send their heartbeats.
     Report,
-    /// The operator takes a step.
+    /// The admin may make a random conf change.
     Place,
-    /// The operator has a region split.
+    /// The admin splits a random region.
     Split,
-    /// The operator has this region split.
+    /// The admin splits the given region.
     SplitOf(RegionId),
-    /// A region that was just made moves away and comes back.
+    /// Advances the sequence that moves a newly split region off a store and back.
     Travel,
-    /// The operator has a leadership handed over.
+    /// The admin requests a leader transfer.
     Transfer,
-    /// The operator has members of the schedulers' group replaced.
+    /// The admin starts or continues replacing a scheduler member.
     Members,
-    /// A fault strikes, or ends.
+    /// The nemesis injects or heals a fault.
     Fault(Plan),
-    /// Whether the aim of the phase is reached is looked at.
+    /// Checks whether the current phase has reached its goal.
     Look,
 }
 

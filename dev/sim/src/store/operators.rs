@@ -1,5 +1,6 @@
-//! The simulated network between stores and the scheduler. It carries heartbeats, operator steps and ids, and loses some of
-//! them. [`store_control::operator`] decides what a store does for a step.
+//! The simulated network between the stores and the scheduler. It carries heartbeats, operator
+//! steps and ids, and drops some of them. [`store_control::operator`] decides how a store executes
+//! a step.
 
 use raftstore::{
     RegionReport,
@@ -19,19 +20,19 @@ use crate::{
     world::{MachineId, Time},
 };
 
-/// Microseconds for which a call between a store and the scheduler may be on its way.
+/// The maximum one-way latency between a store and the scheduler, in microseconds.
 pub(super) const CALL_TAKES: Time = 2_000;
 
-/// What is answered, and what that rests on.
+/// A deferred response: the log position that it depends on and the callback that delivers it.
 type Promise = Option<(LogPosition, Then<Process>)>;
 
-/// How long a call to that machine takes; `None`: it gets lost.
+/// Samples the latency of an RPC to machine `to`. Returns `None` if the RPC is lost.
 pub(super) fn call(to: MachineId, hands: &mut Hands<'_>) -> Option<Time> {
     let is_lost = hands.network.is_blocked(hands.machine(), to) || hands.rng.chance(0.1);
     (!is_lost).then(|| 1 + hands.rng.range(0..CALL_TAKES))
 }
 
-/// A store asks the scheduler that leads something.
+/// Sends a request from a store to the scheduler leader.
 fn ask(hands: &mut Hands<'_>, question: Question<Process>) {
     let scheduler = hands.outside.scheduler();
     if let Some(delay) = call(scheduler, hands) {
@@ -39,7 +40,7 @@ fn ask(hands: &mut Hands<'_>, question: Question<Process>) {
     }
 }
 
-/// A leader says how its region is, and hears what is to be done about it.
+/// Sends a region heartbeat and delivers the operator step in the response, if there is one.
 pub(super) fn report(report: RegionReport, hands: &mut Hands<'_>) {
     let tick = hands.outside.options.tick;
     let RegionReport { region, leader, term, down_peers, pending_peers, .. } = report;
@@ -67,7 +68,7 @@ pub(super) fn report(report: RegionReport, hands: &mut Hands<'_>) {
     ask(hands, Box::new(question));
 }
 
-/// A store that leads a region, which is large, wants to have it cut.
+/// Asks the scheduler for ids to split an oversized region at `keys`.
 pub(super) fn ask_split(region: Region, keys: Vec<Bytes>, hands: &mut Hands<'_>) {
     let store = hands.outside.stores[hands.machine()];
     let regions_max = hands.outside.options.regions_max;
@@ -78,7 +79,8 @@ pub(super) fn ask_split(region: Region, keys: Vec<Bytes>, hands: &mut Hands<'_>)
     ask(hands, Box::new(question));
 }
 
-/// A peer that hears of no leader wants to know what has become of its region.
+/// Fetches a region's metadata from the scheduler, for a peer that has lost contact with its
+/// leader.
 pub(super) fn ask_region(region: RegionId, hands: &mut Hands<'_>) {
     let machine = hands.machine();
     let question = move |core: &mut Scheduler, _| -> Promise {
@@ -94,7 +96,8 @@ pub(super) fn ask_region(region: RegionId, hands: &mut Hands<'_>) {
     ask(hands, Box::new(question));
 }
 
-/// Takes ids for a region that is to be cut at `starts`, and has the store that leads it do so.
+/// Allocates ids to split `region` at `starts`, and sends the split request to the leader on
+/// `store`.
 pub(super) fn split(
     core: &mut Scheduler,
     store: StoreId,
@@ -117,7 +120,7 @@ pub(super) fn split(
     Some((after, Box::new(then)))
 }
 
-/// The scheduler has the leader of a region do something.
+/// Sends an admin request from the scheduler to a region's leader on `store`.
 pub(super) fn order(
     store: StoreId,
     (region_id, epoch): (RegionId, RegionEpoch),
@@ -128,11 +131,11 @@ pub(super) fn order(
     let Some(delay) = call(to, hands) else { return };
     hands.outside.ordered = hands.now();
     let request = Request { token: hands.outside.token(), region_id, epoch, store_id: store, kind };
-    hands.line(|| format!("orders {request:?}"));
+    hands.line(|| format!("sends {request:?}"));
     hands.reach(delay, to, Event::Request(Box::new(request)).into());
 }
 
-/// An order that is the scheduler's own idea.
+/// Delivers an operator step that the scheduler generated.
 pub(super) fn deliver(given: Order, hands: &mut Hands<'_>) {
     let Order { region: id, epoch, leader, instruction } = given;
     let Some(action) = operator::action(instruction).filter(|_| hands.outside.obeys) else {

@@ -1,4 +1,5 @@
-//! What a seed gets beside its [`Swarm`]: how regions, stores and people behave.
+//! Per-seed settings that the cluster simulation needs in addition to the [`Swarm`]: store and
+//! scheduler configuration, delays and workloads.
 
 use std::time::Duration;
 
@@ -14,85 +15,88 @@ use crate::{
     swarm::{SECOND, Swarm},
 };
 
-/// Settings of one run. Times are in microseconds.
+/// The settings of one run. All durations are in microseconds.
 #[derive(Clone, Debug)]
 pub(super) struct Options {
-    /// A tick of each store's own clock.
+    /// The tick interval, measured by each store's own clock.
     pub(super) tick: u64,
-    /// The stores' settings; the store's id is each one's own.
+    /// The store configuration. Each store overrides the store id.
     pub(super) store: StoreConfig,
-    /// Replicas that placement wants of a region.
+    /// The target number of replicas per region.
     pub(super) replicas: usize,
-    /// Keys that clients know.
+    /// The number of keys that non-transactional clients use.
     pub(super) keys: usize,
-    /// Bytes of each value beside its number.
+    /// The number of filler bytes in each value.
     pub(super) padding: usize,
-    /// Clients that do one thing after the other.
+    /// The number of non-transactional clients.
     pub(super) threads: usize,
-    /// Clients with transactions.
+    /// The number of transactional clients.
     pub(super) txn_threads: usize,
-    /// How long a client with transactions waits for one store: longer than a write takes where nothing is wrong.
+    /// The timeout for a single transactional RPC. It exceeds the write latency of a healthy
+    /// cluster.
     pub(super) txn_attempt: u64,
-    /// How long an operation of a transaction may take; a commit takes twice as long to find out what came of it.
+    /// The timeout for a transactional operation. A commit may take twice as long to determine its
+    /// outcome.
     pub(super) txn_timeout: u64,
-    /// How old versions are removed, if they are.
+    /// The MVCC garbage collection settings. `None` disables GC.
     pub(super) gc: Option<GcOptions>,
-    /// Accounts between which transactions move money.
+    /// The number of accounts in the bank workload.
     pub(super) accounts: usize,
-    /// How long a client thinks between two operations, on average.
+    /// The mean think time between two operations of a client.
     pub(super) think: u64,
-    /// How long a client waits for an answer.
+    /// The request timeout of non-transactional clients.
     pub(super) patience: u64,
-    /// How often a client uses a route that it knows to be old.
+    /// The probability that a client deliberately uses a stale route.
     pub(super) stale_routes: f64,
-    /// How long a request is under way, on average; a few are for a hundred times as long.
+    /// The mean request delay. A few requests take 100 times as long.
     pub(super) request_delay: u64,
-    /// How often a follower is asked to read.
+    /// The probability that a read is a follower read.
     pub(super) follower_reads: f64,
-    /// Most regions.
+    /// The maximum number of regions.
     pub(super) regions_max: usize,
-    /// The mean time between two splits that somebody asks for.
+    /// The mean interval between admin splits.
     pub(super) split_every: u64,
-    /// The mean time between two looks of the operator at some region.
+    /// The mean interval between the admin's opportunities to move a peer.
     pub(super) place_every: u64,
-    /// How often he then moves something that could stay.
+    /// The probability that the admin makes an unnecessary conf change at each opportunity.
     pub(super) mischief: f64,
-    /// The mean time between two journeys of regions; 0: there are none.
+    /// The mean interval between region round trips (see `placement::round_trip`). 0 disables them.
     pub(super) travel_every: u64,
-    /// The mean time between two transfers of leaderships.
+    /// The mean interval between leader transfers.
     pub(super) transfer_every: u64,
-    /// After how long silence the scheduler gives a store up.
+    /// The time without heartbeats after which the scheduler considers a store down.
     pub(super) down_after: u64,
-    /// How long a sync of the engine takes beside what the disk takes, on average.
+    /// The mean latency of an engine fsync, in addition to the disk latency.
     pub(super) engine_sync: u64,
-    /// How far appliers lag behind, on average.
+    /// The mean delay before the applier processes a task.
     pub(super) apply_lag: u64,
-    /// How long what the applier did is under way to the store, on average.
+    /// The mean delay before an apply result reaches the store.
     pub(super) applied_delay: u64,
-    /// How long a read is under way from the store to its snapshot, on average.
+    /// The mean delay between a read leaving the store and taking its engine snapshot.
     pub(super) read_delay: u64,
-    /// How long it takes to make a snapshot, on average.
+    /// The mean time to build a snapshot.
     pub(super) snapshot_delay: u64,
-    /// Snapshots that a store sends, or receives, at once.
+    /// The maximum number of snapshots that a store sends, or receives, concurrently.
     pub(super) snapshots_max: usize,
-    /// Bytes of a segment of the Raft log.
+    /// The size of a Raft log segment in bytes.
     pub(super) segment_bytes: u32,
-    /// Schedulers: one, or a group.
+    /// The number of scheduler members.
     pub(super) schedulers: usize,
-    /// The mean time until another member of the group is replaced; 0: none is.
+    /// The mean interval between scheduler member replacements. 0 disables them.
     pub(super) replace_every: u64,
-    /// The settings of placement.
+    /// The scheduling configuration.
     pub(super) schedule: ScheduleConfig,
-    /// Whether the scheduler's own orders are carried out while faults strike.
+    /// Whether the scheduler's operator steps are executed during the chaos phase.
     pub(super) obeys: bool,
-    /// How often stores write down which timestamps they have seen.
+    /// The interval at which stores persist the highest timestamp they have seen.
     pub(super) record_every: u64,
-    /// Whether most stores are lost for good in the end, and what is left is brought back.
+    /// Whether the run ends by permanently losing at least half of the stores and recovering from
+    /// the rest.
     pub(super) loses_majorities: bool,
 }
 
 impl Options {
-    /// What `seed` gets.
+    /// Samples the options for `seed`.
     pub(super) fn draw(seed: Seed, swarm: &Swarm) -> Options {
         let rng = &mut seed.stream("store options");
         let replicas = match swarm.machines {
@@ -142,7 +146,8 @@ impl Options {
             txn_timeout,
             gc: rng.chance(0.7).then(|| GcOptions {
                 every: log_uniform(rng, 0.2e6, 5e6) as u64,
-                // Who asks what became of a commit finds its record.
+                // Keep versions long enough for a client to find the commit record when it checks
+                // an unknown outcome.
                 life: 2 * txn_timeout / 1_000 + log_uniform(rng, 500.0, 10_000.0) as u64,
             }),
             think: log_uniform(rng, 4_000.0, 150_000.0) as u64,
@@ -185,20 +190,22 @@ impl Options {
         let rng = &mut seed.stream("watchers");
         options.store.resolve_ticks = 0;
         if 0 < options.txn_threads {
-            // Whoever looks often tells leaders of so late timestamps that nobody could commit in the past of a read.
+            // Vary the interval. Frequent resolved-ts updates keep the leaders' max timestamp high,
+            // which would hide bugs that let a transaction commit below the timestamp of an earlier
+            // read.
             options.store.resolve_ticks = *pick(rng, &[0, 1, 10, 50]);
         }
         options
     }
 
-    /// The longest time until a follower that hears nothing campaigns.
+    /// Returns the maximum election timeout.
     pub(super) fn election_max(&self) -> u64 {
         2 * u64::from(self.store.core.election_ticks) * self.tick
     }
 
-    /// After this long, healed, everything must be as it should be: time for a dozen elections that fail, for lost
-    /// snapshots to be sent again, for peers that nobody needs to notice it, for slow disks and appliers, and for the scheduler
-    /// to put everything in its place.
+    /// Returns the time within which a healed cluster must converge. It allows for a dozen failed
+    /// elections, the resending of lost snapshots, the detection of stale peers, slow disks and
+    /// appliers, and replica repair by the scheduler.
     pub(super) fn liveness_bound(&self) -> u64 {
         let snapshot = u64::from(self.store.core.snapshot_ticks) * self.tick;
         let stale = u64::from(self.store.stale_ticks) * self.tick;
@@ -235,7 +242,8 @@ fn store(rng: &mut Rng, swarm: &Swarm) -> StoreConfig {
     config
 }
 
-/// Stores are balanced in the time of a run.
+/// Samples a scheduling configuration whose timeouts are short enough for the stores to be balanced
+/// within a run.
 fn schedule(rng: &mut Rng, down_after: u64) -> ScheduleConfig {
     ScheduleConfig {
         max_store_down_time: Duration::from_micros(down_after),
@@ -248,7 +256,7 @@ fn schedule(rng: &mut Rng, down_after: u64) -> ScheduleConfig {
     }
 }
 
-/// Nothing to speak of, or up to `most` microseconds.
+/// Samples a delay that is either negligible or up to `max` microseconds.
 fn lag(rng: &mut Rng, most: f64) -> u64 {
     if rng.chance(0.5) { log_uniform(rng, 100.0, most) as u64 } else { 20 }
 }

@@ -1,4 +1,5 @@
-//! What lies outside of the machines: judges, people who wait for answers, and what everybody there shares.
+//! The shared state outside the machines: the checker, pending client responses and cluster-wide
+//! bookkeeping.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,65 +24,68 @@ use crate::{
     world::{MachineId, Time},
 };
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// A write was carried out; what was there before.
+    /// A write was applied. Holds the previous value.
     Written(Answer),
-    /// A region was changed, or something begun.
+    /// An admin request was applied or started.
     Done(Vec<Region>),
-    /// A read has seen these pairs, of the region as it is.
+    /// A read returned these key-value pairs.
     Read(Vec<(Bytes, Bytes)>),
-    /// It was refused, or nobody knows.
+    /// The request was rejected, or its outcome is unknown.
     Error(RegionError),
-    /// There was nobody: it was not even heard.
+    /// The request never reached a store.
     Unheard,
 }
 
-/// Who hears of everything.
+/// The state that the scenario shares with all processes.
 pub(super) struct Outside {
     pub(super) options: Options,
-    /// The store that lives on each machine. The schedulers' machines come after these.
+    /// The id of the store on each machine. The scheduler machines follow the store machines.
     pub(super) stores: Vec<StoreId>,
-    /// The scheduler that was the last to lead.
+    /// The machine of the most recent scheduler leader.
     leading: MachineId,
-    /// Who lives on the schedulers' machines.
+    /// The members on the scheduler machines.
     pub(super) members: Members,
-    /// Whom clients ask.
+    /// Picks the scheduler member that a client contacts.
     clients: Rng,
-    /// Stores that wait for their places, by machine; and what was said to those who wanted one.
+    /// `waiting` holds the pending registration request of each machine. `joined` holds the
+    /// scheduler's responses.
     pub(super) waiting: BTreeMap<MachineId, Joining>,
     pub(super) joined: Vec<(Claimant, Result<(), Error>)>,
-    /// Stores that have told the scheduler what they have seen since it leads.
+    /// Stores that have reported their highest seen ids and timestamps to the current scheduler
+    /// leader.
     pub(super) greeted: BTreeSet<StoreId>,
-    /// The scheduler's data are an old copy, and not every store has told it what it has seen. If its clock was set back as
-    /// well, and nobody spoke for ten seconds, it would give out timestamps again: nobody asks for one until then.
+    /// Whether the scheduler's disk was rolled back and some store has yet to report what it has
+    /// seen. No timestamps are requested in this state. If the clock had also been set back and no
+    /// store reported for ten seconds, the scheduler would issue duplicates.
     pub(super) is_old: bool,
-    /// Since when they have.
+    /// The time at which the scheduler last recovered from a rollback.
     pub(super) is_new_since: Time,
-    /// The timestamp that each store has written down last, and when it had asked for it.
+    /// For each store, when it requested the timestamp that it persisted last, and that timestamp.
     pub(super) recorded: BTreeMap<StoreId, (Time, TimeStamp)>,
-    /// A copy of its disk, and when it was made.
+    /// A saved copy of the scheduler's disk, and when it was made.
     pub(super) old_disk: Option<(Time, Disks)>,
     pub(super) judge: Judge,
-    /// When stores read several pieces of mail at once; `None`: never.
+    /// Decides when a store handles several messages in one batch. `None` disables batching.
     pub(super) mail: Option<Rng>,
-    /// Answers that nobody has taken yet.
+    /// Responses that the clients have not processed yet.
     answers: Vec<(Token, Fate)>,
-    /// What reads want to see.
+    /// The key range of each pending read.
     pub(super) wanted: BTreeMap<Token, KeyRange>,
-    /// What futures ask for.
+    /// The queue of requests from async tasks.
     pub(super) port: TxnPort,
-    /// What transactions have committed.
+    /// The history of committed transactions.
     pub(super) history: SharedHistory,
-    /// The latest safe point that somebody has heard of.
+    /// The highest GC safe point that any caller has observed.
     pub(super) safe_point: TimeStamp,
     last_token: u64,
-    /// Whether the scheduler's own orders reach anybody.
+    /// Whether the scheduler's operator steps are delivered.
     pub(super) obeys: bool,
-    /// Whether faults have ended.
+    /// Whether fault injection has ended.
     pub(super) is_calm: bool,
-    /// When the last order was given.
+    /// The time at which the last admin request was sent.
     pub(super) ordered: u64,
 }
 
@@ -114,12 +118,12 @@ impl Outside {
         }
     }
 
-    /// The machine on which a store lives, if it was not lost.
+    /// Returns the machine that hosts `store`, or `None` if the store's disk was wiped.
     pub(super) fn machine_of(&self, store: StoreId) -> Option<MachineId> {
         self.stores.iter().position(|known| *known == store)
     }
 
-    /// A store has told a scheduler what it has seen.
+    /// Records that `store` has reported its highest seen ids and timestamps to `scheduler`.
     pub(super) fn greets(&mut self, store: StoreId, scheduler: MachineId, now: Time) {
         if scheduler != self.leading {
             return;
@@ -130,22 +134,22 @@ impl Outside {
         }
     }
 
-    /// The machines of schedulers.
+    /// Returns the scheduler machines.
     pub(super) fn schedulers(&self) -> Range<MachineId> {
         self.stores.len()..self.stores.len() + self.options.schedulers
     }
 
-    /// Whether there are several schedulers.
+    /// Returns true if the scheduler has more than one member.
     pub(super) fn has_group(&self) -> bool {
         1 < self.options.schedulers
     }
 
-    /// The machine of the scheduler that leads, or was the last to do so.
+    /// Returns the machine of the current or most recent scheduler leader.
     pub(super) fn scheduler(&self) -> MachineId {
         self.leading
     }
 
-    /// The machine of a scheduler that a client asks: mostly of the one that leads.
+    /// Picks the scheduler machine that a client contacts, which is usually the leader.
     pub(super) fn some_scheduler(&mut self) -> MachineId {
         match self.has_group() && self.clients.chance(0.3) {
             true => self.stores.len() + index(&mut self.clients, self.options.schedulers),
@@ -153,23 +157,24 @@ impl Outside {
         }
     }
 
-    /// The scheduler of a machine leads from now on.
+    /// Records that the scheduler member on `machine` has become the leader.
     pub(super) fn is_led_by(&mut self, machine: MachineId) {
         self.leading = machine;
         self.greeted.clear();
         self.judge.hears_of_leader();
     }
 
-    /// The scheduler says where the safe point is to somebody who knew of this one when he asked.
+    /// Checks a safe point returned by the scheduler. `known` was the highest observed safe point
+    /// when the request was sent.
     pub(super) fn hears_safe_point(&mut self, safe_point: TimeStamp, known: TimeStamp) {
         if safe_point < known && self.has_group() {
             let details = format!("{safe_point} after {known}");
-            self.judge.fails("the safe point never goes back", details);
+            self.judge.fails("safe point is monotonic", details);
         }
         self.safe_point = self.safe_point.max(safe_point);
     }
 
-    /// Names a request.
+    /// Allocates a unique request token.
     pub(super) fn token(&mut self) -> Token {
         self.last_token += 1;
         Token(self.last_token)

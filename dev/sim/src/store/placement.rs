@@ -1,7 +1,8 @@
-//! An operator who moves what could stay: he has the scheduler give orders that are his own, in single and in joint changes.
+//! A simulated admin who splits regions, transfers leaders and moves peers at random, using both
+//! simple and joint conf changes.
 //!
-//! What he knows is what the scheduler knows, which is late, and what he wishes may come too late. What he has moved the
-//! scheduler has to put in order.
+//! The admin only has the scheduler's view of the cluster, which may be stale, so its requests may
+//! be outdated when they arrive. The scheduler must repair any placement that the admin disturbs.
 
 mod journey;
 
@@ -31,18 +32,18 @@ use crate::{
     world::{Disk, MachineId},
 };
 
-/// Ids that were used before the scheduler hands any out.
+/// The number of ids reserved for bootstrapping. The scheduler allocates ids above these.
 const FIRST_IDS: u32 = 1_000;
 
-/// Stores that come later have ids from here on.
+/// Replacement stores get ids above this value.
 const LATER_STORES: u64 = 500;
 
-/// Who moves peers.
+/// The simulated admin. It also drives the store heartbeats.
 #[derive(Debug)]
 pub(super) struct Placement {
     rng: Rng,
     options: Options,
-    /// When each store was heard of last. Stores that are gone for good are not in it.
+    /// The time of each store's last heartbeat. Permanently lost stores are not included.
     heard: BTreeMap<StoreId, u64>,
     last_store: u64,
     journey: Option<Journey>,
@@ -59,7 +60,8 @@ impl Placement {
         }
     }
 
-    /// Begins the cluster: one region with everything, on the first stores, and the scheduler that knows of it.
+    /// Bootstraps the cluster. Creates one region for the whole key space on the first stores, and
+    /// a scheduler that knows about it.
     pub(super) fn found(&self, world: &mut World) {
         let member =
             |id: u64| Peer { id: PeerId(100 + id), store_id: StoreId(id), role: PeerRole::Voter };
@@ -70,10 +72,10 @@ impl Placement {
             peers: (1..=self.options.replicas as u64).map(member).collect(),
         };
         for peer in &region.peers {
-            let machine = world.outside.machine_of(peer.store_id).expect("the first stores live");
+            let machine = world.outside.machine_of(peer.store_id).expect("initial stores should have a machine");
             let engine = &*world.disk(machine).engine;
             let written = raftstore::store::bootstrap(engine, std::slice::from_ref(&region));
-            written.expect("an empty engine takes a region");
+            written.expect("bootstrapping an empty engine should succeed");
         }
         let mut core = Scheduler::new(CLUSTER.0, CLUSTER.1);
         let config = ClusterConfig { max_peer_count: self.options.replicas as u32 };
@@ -87,7 +89,7 @@ impl Placement {
                 core.region_heartbeat(RegionInfo { region, leader, ..RegionInfo::default() })?;
             Ok(())
         };
-        founded().expect("a new scheduler takes a cluster");
+        founded().expect("bootstrapping the scheduler should succeed");
         let members: Vec<u64> = match world.outside.has_group() {
             true => (1..=self.options.schedulers as u64).collect(),
             false => Vec::new(),
@@ -97,13 +99,13 @@ impl Placement {
         }
     }
 
-    /// Stores that are known, and when they were heard of.
+    /// Returns true if `store` has sent a heartbeat within the down timeout.
     fn is_up(&self, store: StoreId, now: u64) -> bool {
         self.heard.get(&store).is_some_and(|heard| now <= heard + self.options.down_after)
     }
 
-    /// Whether nobody is about to be removed because he is believed to be away: all stores but `leaving` were heard of not
-    /// long ago, and every order has arrived.
+    /// Returns true if no store other than `leaving` is about to lose its peers for being down.
+    /// That requires recent heartbeats from all other stores, and no admin request in flight.
     pub(super) fn spares_all_but(&self, world: &World, leaving: StoreId) -> bool {
         let mut others = self.heard.iter().filter(|(store, _)| **store != leaving);
         let (now, patience) = (world.now(), self.options.down_after / 2);
@@ -112,7 +114,7 @@ impl Placement {
             && world.outside.ordered + CALL_TAKES < now
     }
 
-    /// A store is gone for good, and another one is there.
+    /// Replaces a permanently lost store and returns the id of the new one.
     pub(super) fn replace(&mut self, old: StoreId, now: u64) -> StoreId {
         self.last_store += 1;
         let new = StoreId(self.last_store);
@@ -121,13 +123,14 @@ impl Placement {
         new
     }
 
-    /// A store is gone for good, and nobody takes its place.
+    /// Forgets a permanently lost store without replacing it.
     pub(super) fn forget(&mut self, store: StoreId) {
         self.heard.remove(&store);
     }
 
-    /// Stores that run say so, and those that wait for their places ask for them, save for those of machines that stay away.
-    /// Of all others the scheduler hears that they have hung up.
+    /// Sends a round of store heartbeats, skipping the machines in `away`. For a store that is not
+    /// running, reports its stream as closed and retries its registration if it is waiting to
+    /// start.
     pub(super) fn hears(&mut self, world: &mut World, away: &BTreeSet<MachineId>) {
         for machine in (0..world.outside.stores.len()).filter(|machine| !away.contains(machine)) {
             let store = world.outside.stores[machine];
@@ -153,14 +156,15 @@ impl Placement {
         (!regions.is_empty()).then(|| Arc::clone(pick(&mut self.rng, &regions)))
     }
 
-    /// Has some region split, at names of keys.
+    /// Splits a random region at one or two of the keys in `names`.
     pub(super) fn split(&mut self, world: &mut World, names: &[Bytes]) {
         if let Some(known) = self.draw_region(world) {
             self.split_of(world, names, known.region.id);
         }
     }
 
-    /// Has a region split, at names of keys.
+    /// Splits `region` at one or two of the keys in `names`, unless the region limit has been
+    /// reached.
     pub(super) fn split_of(&mut self, world: &mut World, names: &[Bytes], region: RegionId) {
         let regions = world.regions_known();
         if regions.len() < self.options.regions_max
@@ -170,7 +174,7 @@ impl Placement {
         }
     }
 
-    /// Has a region split, however many there are, and says where the first new one begins.
+    /// Requests a split regardless of the region limit, and returns the first split key.
     fn split_somewhere(
         &mut self,
         world: &mut World,
@@ -178,7 +182,8 @@ impl Placement {
         known: &RegionInfo,
     ) -> Option<Bytes> {
         let region = known.region.clone();
-        // Nobody would write to a region before the first key, and it would miss nothing with its leader.
+        // Never split at the first key. The region before it would get no writes, so losing its
+        // leader would go unnoticed.
         let inside: Vec<&Bytes> = names
             .iter()
             .skip(1)
@@ -200,7 +205,7 @@ impl Placement {
         first
     }
 
-    /// Has a leadership handed over.
+    /// Transfers the leadership of a random region to a random peer.
     pub(super) fn transfer(&mut self, world: &mut World) {
         let Some(known) = self.draw_region(world) else { return };
         let (Some(leader), region) = (known.leader, &known.region) else { return };
@@ -209,7 +214,7 @@ impl Placement {
         world.order(leader.store_id, region, kind);
     }
 
-    /// Has members changed. One whose id is 0 gets a new one.
+    /// Requests a conf change. A peer with id 0 gets a newly allocated id.
     fn change(
         &mut self,
         world: &mut World,
@@ -233,14 +238,14 @@ impl Placement {
         }));
     }
 
-    /// Moves something that could stay.
+    /// Occasionally makes an unnecessary conf change to a random region.
     pub(super) fn place(&mut self, world: &mut World) {
         if !self.rng.chance(self.options.mischief) {
             return;
         }
         let Some(known) = self.draw_region(world) else { return };
         let Some(changes) = self.draw_change(world.now(), &known.region) else { return };
-        // While the new member waits for its snapshot, its region is cut.
+        // Sometimes split the region while the new peer is waiting for its snapshot.
         let adds = changes.iter().any(|(_, peer)| known.region.peer_on(peer.store_id).is_none());
         if adds && self.rng.chance(0.3) {
             let delay = self.rng.range(1_000..500_000);
@@ -249,7 +254,8 @@ impl Placement {
         self.change(world, &known, changes);
     }
 
-    /// A change that nobody needs, of a region whose last one is over.
+    /// Generates a random conf change for `region`. Returns `None` if the region is in a joint
+    /// state or no change is possible.
     fn draw_change(&mut self, now: u64, region: &Region) -> Option<Vec<(Option<PeerRole>, Peer)>> {
         let is_at_rest = |peer: &Peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner);
         if !region.peers.iter().all(is_at_rest) {
@@ -277,14 +283,15 @@ impl Placement {
         Some(vec![(Some(role), Peer { id, store_id, role })])
     }
 
-    /// Whether the others who vote can do without a member: most of them are up.
+    /// Returns true if a majority of the other voters is up, so that `peer` can be removed.
     fn is_spared(&self, region: &Region, peer: &Peer, now: u64) -> bool {
         let others = region.peers.iter().filter(|other| votes(other) && other.id != peer.id);
         let living = others.clone().filter(|other| self.is_up(other.store_id, now)).count();
         others.count() < 2 * living
     }
 
-    /// Whether every region has the replicas that are wanted, as far as there are stores.
+    /// Returns true if every region has the target number of replicas, or as many as the live
+    /// stores allow.
     pub(super) fn is_content(&self, world: &World) -> bool {
         let now = world.now();
         let up: Vec<StoreId> =
@@ -295,7 +302,7 @@ impl Placement {
             let peers = &known.region.peers;
             let alive = peers.iter().filter(|peer| up.contains(&peer.store_id)).count();
             let at_rest = peers.iter().all(|peer| peer.role == PeerRole::Voter);
-            // Without a free store those that are down stay.
+            // Peers on down stores are kept if no other store can take them.
             let no_store_is_free = up.len() == alive;
             let is_whole = peers.len() == alive && alive == wanted;
             at_rest && (is_whole || (no_store_is_free && peers.len() <= wanted))

@@ -1,5 +1,6 @@
-//! An operator who has lost stores for good, and with them most replicas of some regions: he gives the stores up, and has the
-//! regions brought back, as `scheduler-server/recovery/quorum_loss.rs` does it.
+//! Simulates an admin recovering from quorum loss after stores have failed permanently. It gives up
+//! the lost stores and then recovers their regions, like `scheduler-server/recovery/quorum_loss.rs`
+//! does.
 
 use std::collections::BTreeSet;
 
@@ -12,21 +13,22 @@ use types::{Inventory, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, St
 
 use super::{machine::Hands, operators, world::World};
 
-/// A recovery under way.
+/// A quorum loss recovery in progress.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     left: BTreeSet<StoreId>,
-    /// Keys without a region, when it was last looked: what is seen once may be on its way from store to store.
+    /// The key ranges that had no region at the previous check. A gap must be seen twice before it
+    /// is filled, because its region may just be moving between stores.
     seen: Vec<Empty>,
 }
 
 impl Recovery {
-    /// These stores are left.
+    /// Starts a recovery with the given surviving stores.
     pub(super) fn with(left: BTreeSet<StoreId>) -> Recovery {
         Recovery { left, seen: Vec::new() }
     }
 
-    /// Takes the next step. Whether nothing is left to be done.
+    /// Performs the next recovery step. Returns true when the recovery is complete.
     pub(super) fn step(&mut self, world: &mut World) -> bool {
         let Some(core) = world.scheduler() else { return false };
         let known =
@@ -35,7 +37,7 @@ impl Recovery {
         let lost: Vec<StoreId> = known.filter(|store| !self.left.contains(store)).collect();
         let gone = core.gone_stores();
         if !lost.is_empty() {
-            // It refuses that until they are silent for long enough.
+            // The scheduler rejects this until the stores have been disconnected for long enough.
             world.ask(Box::new(move |core, _| {
                 let _ = core.give_up_stores(&lost);
                 None
@@ -47,7 +49,7 @@ impl Recovery {
         let Some(left) = self.inventories(world) else { return false };
         let plan = plan_regions(&gone, &left, &known);
         let is_over = plan.is_over();
-        world.trace.line(world.now(), || format!("plans {plan:?}"));
+        world.trace.line(world.now(), || format!("recovery plan: {plan:?}"));
         for Alone { store, epoch, region, .. } in &plan.alone {
             world.outside.judge.may_go_on_alone(region.id);
             let kind = RequestKind::GoOnAlone { region: region.clone() };
@@ -79,7 +81,7 @@ impl Recovery {
         is_over
     }
 
-    /// What the stores have that are left; nothing as long as one of them does not answer.
+    /// Returns the inventory of each surviving store, or `None` if any of them is unavailable.
     fn inventories(&self, world: &World) -> Option<Vec<Inventory>> {
         let inventory = |store: &StoreId| {
             world.store(world.outside.machine_of(*store)?)?.storage.inventory().ok()

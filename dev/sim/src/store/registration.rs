@@ -1,5 +1,5 @@
-//! Drives each store's [`Registration`] in the simulated cluster. Copies of a store's directory also try to register, and the
-//! scheduler must reject them.
+//! Drives each store's [`Registration`] in the simulated cluster. Clones of a store's data
+//! directory also try to register, and the scheduler must reject them.
 
 use raftstore::store::Input as StoreInput;
 use runtime::Rng;
@@ -21,31 +21,32 @@ use crate::{
     world::{Disk, MachineId},
 };
 
-/// How often a store that reports begins a new incarnation.
+/// The probability that a store begins a new incarnation with a heartbeat.
 const INCARNATIONS: f64 = 0.02;
 
-/// Who wants a place.
+/// A store, or a clone of one, that is trying to register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Claimant {
     pub(super) store: StoreId,
-    /// Where it lives, or where the store lives of which it is a copy.
+    /// The store's machine. For a clone, this is the machine of the original.
     pub(super) machine: MachineId,
     pub(super) is_copy: bool,
 }
 
-/// Copies of stores' folders, which somebody starts elsewhere some day.
+/// Clones of store data directories, which are later started on other machines.
 #[derive(Debug, Default)]
 pub(super) struct Copies(Vec<(Claimant, Disks)>);
 
 impl Copies {
-    /// Copies the folder of the store on a machine.
+    /// Clones the data directory of the store on `machine`.
     pub(super) fn make(&mut self, world: &mut World, machine: MachineId) {
         let store = world.outside.stores[machine];
         let claimant = Claimant { store, machine, is_copy: true };
         self.0.push((claimant, world.disk_mut(machine).copy()));
     }
 
-    /// Starts some of them, on machines that have no part in this world.
+    /// Makes a random subset of the clones try to register, from an address outside the simulated
+    /// machines.
     pub(super) fn start(&self, world: &mut World, rng: &mut Rng) {
         for (claimant, disks) in &self.0 {
             if rng.chance(0.1) {
@@ -57,14 +58,14 @@ impl Copies {
         }
     }
 
-    /// They have no place, and end.
+    /// Discards a clone whose registration was rejected.
     pub(super) fn are_refused(&mut self, claimant: Claimant) {
         self.0.retain(|(copy, _)| *copy != claimant);
         count("copies_refused");
     }
 }
 
-/// What a store says of itself when it wants its place.
+/// Builds a store's registration request.
 pub(super) fn joining(store: StoreId, machine: MachineId, standing: Option<Standing>) -> Joining {
     Joining {
         store: Store { id: store, address: format!("machine-{machine}"), ..Store::default() },
@@ -77,17 +78,18 @@ pub(super) fn joining(store: StoreId, machine: MachineId, standing: Option<Stand
 
 /// Reads the registration state of a store.
 pub(super) fn load(disks: &Disks) -> Registration {
-    Registration::load(&*disks.engine, FeatureLevel::NEWEST).expect("the memory engine can be read")
+    Registration::load(&*disks.engine, FeatureLevel::NEWEST).expect("memory engine read should succeed")
 }
 
 /// Begins a new incarnation of a store's data, and returns the state to send to the scheduler.
 fn begin_incarnation(disks: &Disks, state: &mut Registration, rng: &mut Rng) -> Option<Standing> {
-    state.begin_incarnation(&*disks.engine, rng.u64()).expect("the memory engine can be written");
+    state.begin_incarnation(&*disks.engine, rng.u64()).expect("memory engine write should succeed");
     state.standing().cloned()
 }
 
 impl World {
-    /// The store of a machine wants its place. It asks until it has it, and is started then.
+    /// Starts registering the store on `machine`. The request is retried until it succeeds, and
+    /// only then does the store start.
     pub(super) fn want_place(&mut self, machine: MachineId) {
         if !self.outside.waiting.contains_key(&machine) {
             let mut rng = self.fork_rng(machine);
@@ -99,7 +101,8 @@ impl World {
         self.ask_for_place(machine);
     }
 
-    /// Who waits for its place asks for it, if the scheduler hears that.
+    /// Sends the pending registration request of `machine`, if it has one and can reach the
+    /// scheduler.
     pub(super) fn ask_for_place(&mut self, machine: MachineId) {
         let Some(joining) = self.outside.waiting.get(&machine).cloned() else { return };
         let claimant = Claimant { store: joining.store.id, machine, is_copy: false };
@@ -108,7 +111,7 @@ impl World {
         }
     }
 
-    /// Whether the store answers the scheduler of which this is a copy.
+    /// Returns true if the original of the given clone would respond to the scheduler.
     fn answers(&self, copy: &Claimant) -> bool {
         self.outside.stores[copy.machine] == copy.store
             && self.process(copy.machine).is_some()
@@ -116,7 +119,7 @@ impl World {
             && self.is_heard(copy.machine)
     }
 
-    /// Whether a machine and the scheduler's reach each other.
+    /// Returns true if `machine` and the scheduler leader can reach each other.
     fn is_heard(&self, machine: MachineId) -> bool {
         let scheduler = self.outside.scheduler();
         let is_blocked = |from, to| self.network.is_blocked(from, to);
@@ -125,7 +128,8 @@ impl World {
 
     fn claim(&mut self, claimant: Claimant, joining: Joining) {
         self.ask(Box::new(move |core, _| {
-            // No program can tell a copy that is as new as its store from the store, if that does not answer.
+            // An up-to-date clone cannot be distinguished from the original while the original is
+            // unreachable.
             if claimant.is_copy && !joining.found.runs_elsewhere && !is_outdated(core, &joining) {
                 return None;
             }
@@ -138,7 +142,7 @@ impl World {
     }
 }
 
-/// Whether the scheduler knows of newer data of this store.
+/// Returns true if the scheduler knows of a newer incarnation of this store's data.
 fn is_outdated(core: &Scheduler, joining: &Joining) -> bool {
     let of_store = |record| match record {
         Record::StoreIncarnation { store, counter, number } if store == joining.store.id => {
@@ -152,8 +156,8 @@ fn is_outdated(core: &Scheduler, joining: &Joining) -> bool {
 }
 
 impl StoreProcess {
-    /// The store says that it is there; now and then that its data have a new incarnation; and to a scheduler that has just
-    /// been started, what it has seen.
+    /// Sends a store heartbeat, occasionally with a new incarnation. For a new scheduler leader, it
+    /// also reports the highest ids and timestamps that the store has seen.
     pub(super) fn beat(&mut self, hands: &mut Hands<'_>) {
         let (store_id, machine, life) = (self.store_id, hands.machine(), hands.life());
         if !self.registration.is_pending() && hands.rng.chance(INCARNATIONS) {
@@ -171,7 +175,7 @@ impl StoreProcess {
             }
             let mut kept = core.stay(store_id, FeatureLevel::NEWEST, standing.clone());
             if matches!(kept, Err(Error::StoreNotFound { .. })) {
-                // Its data are from before the store came.
+                // The scheduler was rolled back to before this store registered.
                 let joining = joining(store_id, machine, standing);
                 let joined = core.join(joining, ClusterConfig::default());
                 kept = joined.map(|Answer { after, .. }| Answer { value: (), after });
@@ -182,7 +186,8 @@ impl StoreProcess {
                 if is_greeting {
                     let scheduler = hands.machine();
                     hands.outside.greets(store_id, scheduler, hands.now());
-                    // It knows of the regions no more than what is written down.
+                    // A new leader only has the persisted region state, so send heartbeats for all
+                    // regions.
                     hands.tell(1, life, Event::Store(Box::new(StoreInput::ReportAll)).into());
                 }
                 if is_new || kept.is_err() {
@@ -191,7 +196,8 @@ impl StoreProcess {
             };
             Some((after, Box::new(then)))
         });
-        // One after the other, as on one connection.
+        // Use a fixed latency, so that heartbeats stay in order as they would on a single
+        // connection.
         let scheduler = hands.outside.scheduler();
         if call(scheduler, hands).is_some() {
             hands.reach(CALL_TAKES, scheduler, Input::ForLeader(question).into());

@@ -1,14 +1,14 @@
-//! What a run over many seeds of stores must have seen.
+//! Coverage requirements for the cluster simulation.
 
 use crate::required::Required;
 
-/// What must happen in CI already, and what in a long run.
+/// The requirements for a CI-sized batch of seeds, and the additional ones for a long run.
 pub(super) const REQUIRED: &[Required] = &[
     Required { from_seeds: 150, marks: OFTEN, counts: COUNTS },
     Required { from_seeds: 3_000, marks: RARELY, counts: &[] },
 ];
 
-/// Events that a hundred seeds have often, by their names in the code's `sometimes!`.
+/// Coverage probes that 100 seeds hit many times, named as in their `sometimes!` calls.
 const OFTEN: &[&str] = &[
     "group: a leader is deposed",
     "group: a learner becomes a voter",
@@ -28,7 +28,7 @@ const OFTEN: &[&str] = &[
     "store: there is no lease because followers may have shown more",
 ];
 
-/// Events that a hundred seeds may not have.
+/// Coverage probes that 100 seeds may miss.
 const RARELY: &[&str] = &[
     "store: a peer is destroyed again after a crash",
     "store: a read is refused in the snapshot because the peer is gone",
@@ -41,7 +41,7 @@ const RARELY: &[&str] = &[
     "store: a write's outcome is not known because of a snapshot",
 ];
 
-/// Counters that must not be 0.
+/// Counters that must be non-zero.
 const COUNTS: &[&str] = &[
     "answers_too_late",
     "clock_jumps",

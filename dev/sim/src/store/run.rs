@@ -1,14 +1,16 @@
-//! What a run with stores is, from the first event to the verdict.
+//! The cluster scenario. A run has up to four phases:
 //!
-//! 1. **Chaos**: faults strike while clients write and read, regions split, members move.
-//! 2. **The living**: faults end; a store may stay away for good if every region survives that. Every key must be
-//!    written and read before a bound, and the scheduler must have given every region as many replicas as are wanted.
-//! 3. **All**: everybody is there, clients fall silent. Replicas must become equal, peers that nobody needs must be gone,
-//!    and the key space must be covered exactly once.
-//! 4. **Loss**, in some runs: most stores are lost for good, and what the others have is brought back. All of that must hold
-//!    again, and nothing be missing of which a replica was left.
+//! 1. **Chaos**: faults are injected while clients write and read, regions split and peers move.
+//! 2. **Survivors**: faults stop, but one store may stay down if every region tolerates that.
+//!    Within the liveness bound, a sample of keys from every region must be written and read, and
+//!    the scheduler must restore the replica count of every region.
+//! 3. **All**: all machines recover and the clients stop. Replicas must converge, stale peers must
+//!    be destroyed, and the regions must cover the key space exactly once.
+//! 4. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
+//!    cluster is recovered from the rest. It must converge again, and no data may be lost from a
+//!    region that had a surviving replica.
 //!
-//! The judges listen all the time.
+//! The safety checkers run throughout all phases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,13 +45,13 @@ use crate::{
     world::{MachineClock, MachineId, Side, Time, network::exponential},
 };
 
-/// Keys that have to be served in the end, at most.
+/// The maximum number of random keys that the liveness check writes and reads.
 const DEMANDED: usize = 60;
 
-/// How often stores report, and aims are looked at.
+/// The mean interval between store heartbeats and between phase checks.
 const LOOK_EVERY: u64 = 200_000;
 
-/// By how much a machine's date may jump: an hour, in microseconds.
+/// The maximum wall clock jump, which is one hour.
 const DATE_JUMPS: Time = 3_600 * SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,11 +63,11 @@ enum Phase {
     Done,
 }
 
-/// Stores with regions, their scheduler, and those who use them.
+/// The cluster simulation, with stores, a scheduler and clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Stores;
 
-/// One run of them.
+/// The state of one run.
 struct Cluster {
     swarm: Swarm,
     options: Options,
@@ -77,13 +79,13 @@ struct Cluster {
     rng: Rng,
     phase: Phase,
     deadline: u64,
-    /// Machines that stay off in this phase.
+    /// Machines that stay down in the current phase.
     dead: BTreeSet<MachineId>,
-    /// Who is to stay away once it can.
+    /// The machine to take down as soon as every region tolerates its loss.
     leaving: Option<MachineId>,
     copies: Copies,
     recovery: Recovery,
-    /// There is a verdict about everything that was seen.
+    /// Whether the final history checks have already run.
     is_judged: bool,
 }
 
@@ -100,7 +102,7 @@ impl Simulation for Stores {
 }
 
 impl Play for Cluster {
-    // A usual run has 100,000 to 500,000 events.
+    // A typical run has 100,000 to 500,000 events.
     const EVENTS_MAX: u64 = 6_000_000;
     const FAULTS: &'static [Fault] = &[
         (FaultKind::Crash, 1.5, 20.0),
@@ -128,7 +130,7 @@ impl Play for Cluster {
         let options = Options::draw(root, &swarm);
         let stores = swarm.machines;
         let mut world_options = swarm.world_options(settings.text);
-        // Those of schedulers show the right date when the world begins.
+        // Scheduler machines start with the correct wall clock time.
         let rng = &mut root.stream("clocks of schedulers");
         for _ in 0..options.schedulers {
             let drift =
@@ -181,7 +183,8 @@ impl Play for Cluster {
         Ok(())
     }
 
-    /// Hands answers to those who asked, and plans the next start of machines that have ended.
+    /// Delivers responses to the clients, schedules restarts for processes that exited, and polls
+    /// the async tasks.
     fn listen(&mut self) -> Verdict {
         for (token, fate) in self.world.outside.take_answers() {
             count_all("orders_done", u64::from(matches!(fate, Fate::Done(_))));
@@ -253,8 +256,7 @@ impl Play for Cluster {
             }
             Phase::Living => {
                 let details = format!(
-                    "healed for {seconds} s: {} keys are not served, among them {:?}, and of transactions {:?}; placement is \
-                     content: {}; dead: {:?}{}",
+                    "{seconds} s after healing, {} keys are still unavailable (for example {:?}); pending transactional workloads: {:?}; fully replicated: {}; dead machines: {:?}{}",
                     self.clients.unserved(),
                     self.clients.first_unserved(),
                     self.txns.unserved(),
@@ -262,17 +264,17 @@ impl Play for Cluster {
                     self.dead,
                     self.world.describe()
                 );
-                Err(Violation::new("the living serve every key and restore replicas", details))
+                Err(Violation::new("surviving stores serve all keys and restore replicas", details))
             }
             Phase::All | Phase::Loss => {
                 let why = self.world.what_differs().unwrap_or_default();
                 let details = format!(
-                    "{:?}, all healthy for {seconds} s: {why}; dead: {:?}{}",
+                    "phase {:?}, not converged after {seconds} s without faults: {why}; dead machines: {:?}{}",
                     self.phase,
                     self.dead,
                     self.world.describe()
                 );
-                Err(Violation::new("all replicas become equal", details))
+                Err(Violation::new("replicas converge", details))
             }
             Phase::Done => Ok(()),
         }
@@ -314,7 +316,7 @@ impl Play for Cluster {
 }
 
 impl Cluster {
-    /// Plans the next one of what happens again and again.
+    /// Schedules the next occurrence of a recurring action.
     fn again(&mut self, action: Action) {
         let mean = match action {
             Action::Report | Action::Look | Action::Members => LOOK_EVERY,
@@ -355,7 +357,8 @@ impl Cluster {
         }
     }
 
-    /// One member of the schedulers' group after the other is replaced, as long as faults strike.
+    /// Replaces scheduler members one at a time. New replacements only start during the chaos
+    /// phase.
     fn replace_scheduler(&mut self) {
         let is_away = |machine| self.dead.contains(&machine);
         if !self.world.outside.members.replaced().is_some_and(is_away) {
@@ -365,7 +368,7 @@ impl Cluster {
         }
     }
 
-    /// The scheduler has answered who wants a place.
+    /// Handles the scheduler's response to a registration request.
     fn is_told(&mut self, claimant: Claimant, joined: Result<(), Error>) -> Verdict {
         let Claimant { store, machine, is_copy } = claimant;
         match joined {
@@ -379,13 +382,13 @@ impl Cluster {
             }
             joined => {
                 let details = format!("{claimant:?}: {joined:?}");
-                return Err(Violation::new("a store has its place, and no copy has it", details));
+                return Err(Violation::new("stores register and clones are rejected", details));
             }
         }
         Ok(())
     }
 
-    /// Whether a machine leads some region.
+    /// Returns true if `machine` hosts the leader of any region.
     fn leads(&self, machine: MachineId) -> bool {
         self.world.store(machine).is_some_and(|process| {
             let mut statuses =
@@ -398,13 +401,18 @@ impl Cluster {
         (0..self.world.len()).for_each(|machine| self.world.boot(machine));
     }
 
-    /// Whether every region keeps a quorum without this machine: everybody runs, placement wants nobody else away, nobody
-    /// misses another store for good, nobody's log has a change of members that is not applied, and all agree on who the
-    /// members are. And the scheduler must not wait for what the machine has seen.
+    /// Returns true if the cluster can safely lose `machine`. That requires all of the following:
+    ///
+    /// - All other machines are running, and no other store is about to be replaced as down.
+    /// - Every region with a peer on the machine keeps its quorum, also counting stores that were
+    ///   lost earlier.
+    /// - No log contains an unapplied conf change, and all peers agree on their region's epoch.
+    /// - The scheduler is not recovering from a rollback, for which it needs a report from every
+    ///   store.
     fn survives(&self, machine: MachineId) -> bool {
         let stores = &self.world.outside.stores;
         let gone = stores[machine];
-        // An order may still wait on who stands still.
+        // A frozen process may still have an admin request queued.
         let is_awake =
             |machine| self.world.process(machine).is_some() && self.world.rest(machine).is_none();
         if !self.placement.spares_all_but(&self.world, gone)
@@ -420,7 +428,8 @@ impl Cluster {
                     .peers
                     .iter()
                     .all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner));
-                // Who learns there may be about to vote.
+                // Count a learner on the lost store as a voter, because it may be about to be
+                // promoted.
                 let counts = |peer: &&types::Peer| votes(peer) || peer.store_id == gone;
                 let voters = region.peers.iter().filter(counts);
                 let staying = voters
@@ -442,21 +451,22 @@ impl Cluster {
         true
     }
 
-    // Phases.
+    // Phase transitions.
 
     fn begin_living(&mut self) {
         self.heal();
         self.boot_all();
-        // The other schedulers can do without one of them.
+        // A scheduler group tolerates the loss of one member.
         if self.world.outside.has_group() && self.rng.chance(0.5) {
             let any =
                 self.world.outside.stores.len() + index(&mut self.rng, self.options.schedulers);
-            // They may have to do without one already.
+            // If a member is being replaced, it must be the one to go down, because the group may
+            // already be without it.
             let machine = self.world.outside.members.replaced().unwrap_or(any);
             self.world.crash(machine);
             self.dead.insert(machine);
         }
-        // Somebody stays away for good, if everybody else can live without.
+        // Pick a store to take down once the cluster can tolerate it.
         if self.rng.chance(0.6) {
             self.leaving = Some(index(&mut self.rng, self.world.outside.stores.len()));
         }
@@ -469,12 +479,12 @@ impl Cluster {
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
 
-    /// Keys that must be served: some of every region.
+    /// Picks the keys that the liveness check must write and read.
     fn demand(&mut self) {
         let mut keys: Vec<usize> = (0..self.options.keys).collect();
         shuffle(&mut self.rng, &mut keys);
         keys.truncate(DEMANDED);
-        // One of each region at least.
+        // Include at least one key from each region.
         let names = self.clients.names();
         let of_regions: Vec<usize> = self
             .world
@@ -486,7 +496,7 @@ impl Cluster {
         self.txns.demand(&mut self.world);
     }
 
-    /// A machine stays away: it is off, or nobody hears it, or its disk stands still.
+    /// Takes a machine out of service by crashing it, isolating it or stalling its disk.
     fn leave(&mut self, machine: MachineId) {
         self.dead.insert(machine);
         match self.rng.range(0..3) {
@@ -513,7 +523,7 @@ impl Cluster {
         self.clients.stop();
         self.txns.stop();
         self.world.network.heal();
-        // What waits for a disk that stands still would wait for ever.
+        // Restart these machines, because I/O queued on a stalled disk would not complete in time.
         for machine in std::mem::take(&mut self.dead) {
             self.world.crash(machine);
         }
@@ -522,7 +532,7 @@ impl Cluster {
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
 
-    /// Most stores are lost for good, and with them the majority of most regions.
+    /// Permanently loses at least half of the stores, which costs most regions their quorum.
     fn lose_majorities(&mut self) -> Verdict {
         let stores = self.world.outside.stores.clone();
         let mut machines: Vec<MachineId> = (0..stores.len()).collect();
@@ -533,7 +543,7 @@ impl Cluster {
             region.peers.iter().any(|peer| BTreeSet::contains(&left, &peer.store_id))
         };
         if !self.world.regions().values().all(has_replica) {
-            // What clients saw has no explanation afterwards.
+            // Some data is about to be lost, so check the client histories now.
             self.finish()?;
         }
         for machine in machines {
@@ -548,16 +558,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether something runs on every machine: a store waits for its place until a scheduler leads.
+    /// Returns true if a process is running on every machine. A store cannot register and start
+    /// until there is a scheduler leader.
     fn is_everybody_there(&self) -> bool {
         (0..self.world.len()).all(|machine| self.world.process(machine).is_some())
     }
 
-    /// Looks whether the aim of the phase is reached.
+    /// Advances to the next phase if the current one has reached its goal.
     fn look(&mut self) -> Verdict {
         match self.phase {
             Phase::Living => {
-                // Somebody stays away for good, as soon as everybody else can live without.
+                // Take the chosen store down as soon as the cluster can tolerate it.
                 if let Some(machine) = self.leaving
                     && self.survives(machine)
                 {
@@ -585,7 +596,7 @@ impl Cluster {
                 {
                     self.phase = Phase::Done;
                 } else if self.rng.chance(0.02) {
-                    // What is cut short is begun again.
+                    // Crash a machine to check that an interrupted recovery resumes.
                     let machine = index(&mut self.rng, self.world.len());
                     self.world.crash(machine);
                     self.world.schedule(SECOND / 10, Plan::Boot(machine).into());
@@ -598,7 +609,7 @@ impl Cluster {
     }
 }
 
-/// Whether a log has a change of the members after `applied`.
+/// Returns true if the region's log contains a conf change after index `applied`.
 fn has_change(log: &RaftLog, region: RegionId, applied: u64) -> bool {
     let Some(bounds) = log.bounds(region.0) else { return false };
     let first = (applied + 1).max(bounds.base_index + 1);

@@ -1,7 +1,8 @@
-//! The schedulers of this world: one, or a group of three, on the machines behind those of the stores.
+//! Access to the simulated scheduler, which has one or three members. Its machines follow the store
+//! machines.
 //!
-//! Stores and operators ask the one that leads, as soon as there is a new one. Clients ask anybody now and then, also one who
-//! only believes that he leads; whoever knows better passes the question on.
+//! Stores and the admin always contact the most recent leader. Clients sometimes contact a random
+//! member, which may be a stale leader. A follower forwards the request to the leader.
 
 use scheduler::{Order, Scheduler};
 use types::Region;
@@ -31,19 +32,19 @@ impl Surroundings for Process {
     }
 
     fn is_led(hands: &mut Hands<'_>) {
-        hands.line(|| "leads the schedulers".to_owned());
+        hands.line(|| "becomes scheduler leader".to_owned());
         let machine = hands.machine();
         hands.outside.is_led_by(machine);
     }
 }
 
 impl World {
-    /// What a start makes of the disk of a scheduler.
+    /// Starts a scheduler process from the state on the machine's disk.
     pub(super) fn open_scheduler(&mut self, machine: MachineId) -> scheduler::Result<Process> {
         let rng = self.fork_rng(machine);
         let schedule = self.outside.options.schedule.clone();
-        let member = self.outside.members.on(machine).expect("a member lives there");
-        // Its data may be older than what it has handed out.
+        let member = self.outside.members.on(machine).expect("machine should host a scheduler member");
+        // Enable id and TSO recovery, because the disk may have been rolled back.
         let settings = machine::settings(member, schedule, true, rng);
         let now = machine::now(self.monotonic(machine), self.wall(machine));
         let opened = SchedulerProcess::open(self.disk(machine).files(), settings, now);
@@ -57,7 +58,7 @@ impl World {
         })
     }
 
-    /// The scheduler that leads, if one does.
+    /// Returns the scheduler leader's process, if there is a leader.
     pub(super) fn leading_scheduler(&self) -> Option<&SchedulerProcess<Process>> {
         match self.process(self.outside.scheduler())? {
             Process::Scheduler(scheduler) if scheduler.serves() => Some(scheduler),
@@ -65,23 +66,23 @@ impl World {
         }
     }
 
-    /// What it knows.
+    /// Returns the scheduler leader's state, if there is a leader.
     pub(super) fn scheduler(&self) -> Option<&Scheduler> {
         self.leading_scheduler().map(SchedulerProcess::core)
     }
 
-    /// Somebody asks the scheduler that leads.
+    /// Sends a request to the scheduler leader.
     pub(super) fn ask(&mut self, question: Question<Process>) {
         self.reach(0, self.outside.scheduler(), Input::ForLeader(question).into());
     }
 
-    /// Somebody asks any scheduler.
+    /// Sends a request to a scheduler member that may not be the leader.
     pub(super) fn ask_any(&mut self, question: Question<Process>) {
         let scheduler = self.outside.some_scheduler();
         self.reach(0, scheduler, Input::Question(question).into());
     }
 
-    /// The scheduler that leads has another one lead.
+    /// Makes the scheduler leader transfer its leadership to another member.
     pub(super) fn hand_scheduler_over(&mut self) {
         self.with(self.outside.scheduler(), |process, hands| {
             if let Process::Scheduler(scheduler) = process {
@@ -91,29 +92,30 @@ impl World {
         });
     }
 
-    /// Whether no scheduler holds an answer back.
+    /// Returns true if no scheduler member has deferred responses.
     pub(super) fn have_schedulers_said_all(&self) -> bool {
         self.schedulers().flatten().all(SchedulerProcess::has_said_all)
     }
 
-    /// What schedulers do not know yet of the regions as they are, or of each other's state.
+    /// Returns how the scheduler's view differs from `regions`, or how its members differ from each
+    /// other. Returns `None` if they all agree.
     pub(super) fn what_schedulers_miss<'a>(
         &self,
         regions: impl Iterator<Item = &'a Region>,
     ) -> Option<String> {
-        let Some(leading) = self.scheduler() else { return Some("no scheduler leads".to_owned()) };
+        let Some(leading) = self.scheduler() else { return Some("no scheduler leader".to_owned()) };
         if let Some(machine) = self.outside.members.replaced() {
-            return Some(format!("the scheduler of m{machine} is not replaced yet"));
+            return Some(format!("scheduler member on m{machine} is still being replaced"));
         }
         let known = self.regions_known();
         if !known.iter().map(|known| &known.region).eq(regions) {
-            return Some(format!("the scheduler knows other regions: {known:?}"));
+            return Some(format!("scheduler's regions differ from the stores': {known:?}"));
         }
         for (scheduler, machine) in self.schedulers().zip(self.outside.schedulers()) {
-            let Some(scheduler) = scheduler else { return Some(format!("m{machine} is off")) };
+            let Some(scheduler) = scheduler else { return Some(format!("m{machine} is down")) };
             let core = scheduler.core();
             if core.position() != leading.position() || core.snapshot() != leading.snapshot() {
-                return Some(format!("the scheduler of m{machine} has another state"));
+                return Some(format!("state of the scheduler member on m{machine} differs from the leader's"));
             }
         }
         None

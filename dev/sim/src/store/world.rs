@@ -1,4 +1,4 @@
-//! The world of stores: how to look into it, and how to reach who lives there.
+//! Helpers to start, inspect and send requests to the processes of the simulated cluster.
 
 use std::sync::Arc;
 
@@ -20,28 +20,30 @@ use crate::{
     world::{Disk, MachineId, Rest, Time},
 };
 
-/// For so long timestamps may come out of the window that a copy of the scheduler's data has.
+/// How long the TSO window saved in a copy of the scheduler's disk may still cover new timestamps.
 const COVERED: Time = 4 * SECOND;
 
-/// Timestamps that are so many milliseconds ahead of the last one that was written down come of a clock that was set.
+/// A timestamp that is more than this many milliseconds ahead of the last persisted one indicates a
+/// clock jump.
 const JUMP: u64 = 30_000;
 
-/// Machines with stores, and those of schedulers, which are the last ones.
+/// A world with the store machines first, followed by the scheduler machines.
 pub(super) type World = crate::world::World<Process>;
 
 impl World {
-    /// Switches a machine on, if nothing runs there. A store is started once it has its place in the cluster.
+    /// Boots a machine unless it is already running. A store only starts after it has registered
+    /// with the scheduler.
     pub(super) fn boot(&mut self, machine: MachineId) {
         match self.process(machine) {
             Some(_) => {}
             None if self.outside.members.on(machine).is_some() => self.open(machine),
-            // It is yet to be taken in.
+            // This scheduler machine has not joined the group yet.
             None if self.outside.schedulers().contains(&machine) => {}
             None => self.want_place(machine),
         }
     }
 
-    /// Starts what lives on a machine from what its disk has.
+    /// Starts the machine's process from the state on its disk.
     pub(super) fn open(&mut self, machine: MachineId) {
         let opened = match self.outside.stores.get(machine) {
             Some(&store_id) => {
@@ -61,14 +63,18 @@ impl World {
                 self.outside.waiting.remove(&machine);
             }
             Err(error) => {
-                self.outside.judge.fails("a process starts", format!("m{machine}: {error}"));
+                self.outside.judge.fails("process starts", format!("m{machine}: {error}"));
             }
         }
     }
 
-    /// The scheduler's disk is what it was once, if all stores have written down a timestamp that it does not cover: a power cut
-    /// takes the later ones from them. Those that have come since a clock was set must be among them: before a store has written
-    /// one down it serves nobody there, and who has one has it for nothing. If nobody has a copy of that time, one is made now.
+    /// Rolls the scheduler's disk back to the saved copy, or saves a copy if there is none yet.
+    ///
+    /// The rollback only happens once every store has persisted a timestamp beyond the copy's TSO
+    /// window, because a power loss erases the timestamps that a store has not persisted. The
+    /// persisted timestamps must also include any recent clock jump. A store serves no requests at
+    /// timestamps after a jump until it has persisted one, so a client could not have used such a
+    /// timestamp yet.
     pub(super) fn go_back(&mut self, machine: MachineId) {
         let Some((made, mut disks)) = self.outside.old_disk.take() else {
             self.outside.old_disk = Some((self.now(), self.disk_mut(machine).copy()));
@@ -90,7 +96,7 @@ impl World {
         self.outside.old_disk = Some((made, disks));
     }
 
-    /// The store that runs on a machine.
+    /// Returns the store that is running on `machine`, if any.
     pub(super) fn store(&self, machine: MachineId) -> Option<&StoreProcess> {
         match self.process(machine)? {
             Process::Store(store) => Some(store),
@@ -98,25 +104,25 @@ impl World {
         }
     }
 
-    /// The stores that run, with their machines.
+    /// Iterates over the running stores with their machines and ids.
     pub(super) fn stores(&self) -> impl Iterator<Item = (MachineId, StoreId, &StoreProcess)> {
         let of = |machine| self.store(machine).map(|store| (machine, store.store_id, store));
         (0..self.len()).filter_map(of)
     }
 
-    /// The regions as the scheduler knows them; none while it is down.
+    /// Returns the regions as the scheduler sees them, or none if there is no scheduler leader.
     pub(super) fn regions_known(&self) -> Vec<Arc<RegionInfo>> {
         let regions = self.scheduler().and_then(|core| core.scan_regions(&KeyRange::all(), 0).ok());
         regions.map(|answer| answer.value).unwrap_or_default()
     }
 
-    /// The region with a key and its leader, as the scheduler knows them.
+    /// Returns the region that contains `key` and its leader, as the scheduler sees them.
     pub(super) fn route(&self, key: &[u8]) -> Option<(Region, Peer)> {
         let known = self.scheduler()?.get_region(key).ok()?.value?;
         Some((known.region.clone(), known.leader?))
     }
 
-    /// The scheduler's machine has the leader of a region do something, or whoever is left of it.
+    /// Sends an admin request from the scheduler's machine to the region's peer on `store`.
     pub(super) fn order(
         &mut self,
         store: StoreId,
@@ -128,7 +134,8 @@ impl World {
         });
     }
 
-    /// A request reaches a store after `delay`. `wanted`: what a read wants to see.
+    /// Delivers a request to a store after `delay`. For a read, `read_range` is the key range to
+    /// return.
     pub(super) fn request(
         &mut self,
         delay: Time,
@@ -145,7 +152,8 @@ impl World {
         }
     }
 
-    /// Lets the futures of a store go on that were woken, if it is awake. Whether there were some.
+    /// Polls a store's woken futures, unless the whole process is frozen. Returns true if any were
+    /// polled.
     pub(super) fn poll(&mut self, machine: MachineId) -> bool {
         let is_due = self.store(machine).is_some_and(StoreProcess::is_woken)
             && self.rest(machine) != Some(Rest::Whole);
@@ -159,7 +167,8 @@ impl World {
         is_due
     }
 
-    /// The region with `key` as the store that leads it in the latest term knows it.
+    /// Returns the leader's machine and the region that contains `key`. If several peers claim
+    /// leadership, the highest version and term win.
     pub(super) fn leader_of(&self, key: &[u8]) -> Option<(MachineId, Region)> {
         let mut best: Option<((u64, u64), MachineId, &Region)> = None;
         for (machine, _, process) in self.stores() {
@@ -175,19 +184,20 @@ impl World {
         best.map(|(_, machine, region)| (machine, region.clone()))
     }
 
-    /// The pairs of a range in the engine of a machine.
+    /// Returns the key-value pairs in `range` from a machine's engine.
     pub(super) fn content(&self, machine: MachineId, range: &KeyRange) -> Vec<(Bytes, Bytes)> {
         let stored = self.stored(machine, range);
         stored.into_iter().map(|(_, key, value)| (key, value)).collect()
     }
 
-    /// The same, with their column families.
+    /// Returns the key-value pairs in `range` from a machine's engine, along with their column
+    /// families.
     pub(super) fn stored(&self, machine: MachineId, range: &KeyRange) -> Pairs {
         let snapshot = engine::Engine::snapshot(&*self.disk(machine).engine);
-        pairs(&*snapshot.expect("the memory engine has snapshots"), range)
+        pairs(&*snapshot.expect("memory engine snapshot should succeed"), range)
     }
 
-    /// What each store believes, a line for each peer.
+    /// Describes the status of every peer on every running store, one per line.
     pub(super) fn describe(&self) -> String {
         let mut text = String::new();
         for (machine, store, process) in self.stores() {

@@ -1,47 +1,49 @@
-//! The clock of one machine: it started at another moment, runs at another rate, and its date may be wrong.
+//! A simulated machine clock, with its own starting offset, drift rate and wall clock error.
 
 use super::queue::Time;
 
-/// Turns the world's time into what one machine believes.
+/// Converts global virtual time to one machine's clock readings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct MachineClock {
-    /// What the monotonic clock showed when the world began, in microseconds.
+    /// The monotonic reading at the start of the run, in microseconds.
     offset: u64,
-    /// Parts per million by which the machine's clock is faster than the world's, or slower.
+    /// The drift in parts per million. A positive value makes the clock run fast.
     rate_ppm: i32,
-    /// Microseconds between the machine's date and its monotonic reading.
+    /// The wall clock reading minus the monotonic reading, in microseconds.
     wall_offset: i64,
 }
 
 impl MachineClock {
-    /// A clock that showed `offset` when the world began and gains `rate_ppm` microseconds a second.
+    /// Creates a clock that reads `offset` at the start of the run and gains `rate_ppm`
+    /// microseconds per second.
     pub fn new(offset: u64, rate_ppm: i32, wall_offset: i64) -> MachineClock {
-        assert!((-500_000..=500_000).contains(&rate_ppm), "no clock is that wrong: {rate_ppm}");
+        assert!((-500_000..=500_000).contains(&rate_ppm), "clock drift out of range: {rate_ppm} ppm");
         MachineClock { offset, rate_ppm, wall_offset }
     }
 
-    /// The monotonic reading at `now`. It never goes back.
+    /// Returns the monotonic reading at `now`. It never decreases.
     pub fn monotonic(&self, now: Time) -> u64 {
         let gained = i128::from(now) * i128::from(self.rate_ppm) / 1_000_000;
         let passed = i128::from(now) + gained;
-        self.offset + u64::try_from(passed).expect("a rate above -50 % keeps time positive")
+        self.offset + u64::try_from(passed).expect("elapsed time should not be negative")
     }
 
-    /// The date at `now`, in microseconds. It jumps.
+    /// Returns the wall clock reading at `now`, in microseconds. It may jump in either direction.
     pub fn wall(&self, now: Time) -> i64 {
-        let monotonic = i64::try_from(self.monotonic(now)).expect("292,000 years are enough");
+        let monotonic = i64::try_from(self.monotonic(now)).expect("clock reading should fit in i64");
         monotonic + self.wall_offset
     }
 
-    /// How long the world waits while this clock moves on by `local` microseconds; never less than it takes.
+    /// Returns the virtual time that this clock needs to advance by `local` microseconds. It rounds
+    /// up, so that timers never fire early.
     pub fn world_duration(&self, local: u64) -> Time {
         let rate =
-            u128::try_from(1_000_000 + i64::from(self.rate_ppm)).expect("rates are positive");
+            u128::try_from(1_000_000 + i64::from(self.rate_ppm)).expect("clock rate should be positive");
         let world = (u128::from(local) * 1_000_000).div_ceil(rate);
-        u64::try_from(world).expect("a timer is shorter than the world") + 1
+        u64::try_from(world).expect("timer duration should fit in u64") + 1
     }
 
-    /// The date jumps by `by` microseconds. The monotonic reading does not.
+    /// Moves the wall clock by `by` microseconds. The monotonic clock is unaffected.
     pub fn jump_wall(&mut self, by: i64) {
         self.wall_offset += by;
     }

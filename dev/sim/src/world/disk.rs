@@ -1,8 +1,9 @@
-//! What every machine has of a disk: files that forget what was not synced, and the time that it takes to use them.
+//! A simulated disk: a file system that loses unsynced writes in a crash, plus a latency model.
 //!
-//! [`SimFs`] says what a crash leaves of written and not yet synced bytes: old, new, or torn, sector by sector. What else
-//! a machine keeps (an engine, jobs under way) is its [`Disk`]'s matter. Harm that was ordered *dooms* a disk: from then on
-//! its errors are expected, and what its process has written counts for nothing when it ends.
+//! [`SimFs`] decides, sector by sector, whether an unsynced write survives a crash, is lost or is
+//! torn. Any other persistent state of a machine, such as an engine or in-flight jobs, belongs to
+//! its [`Disk`] implementation. Injecting an fsync error or a power cut marks the disk as *faulty*.
+//! I/O errors are then expected, and a process exit is treated like a power loss.
 
 use std::path::Path;
 
@@ -10,136 +11,137 @@ use runtime::{Fs, Rng, sim::SimFs};
 
 use super::{network::exponential, queue::Time};
 
-/// How slow a disk is.
+/// The latency model of a disk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DiskOptions {
-    /// Microseconds that something takes at least.
+    /// The minimum latency of an operation, in microseconds.
     pub latency_min: u64,
-    /// Microseconds that something takes more than that, on average.
+    /// The mean additional latency, in microseconds.
     pub latency_mean: u64,
-    /// How often something takes fifty times as long.
+    /// The probability that an operation takes 50 times as long.
     pub slow: f64,
 }
 
-/// What a machine keeps when its process ends.
+/// The persistent state of a machine, which outlives its process.
 pub trait Disk: Sized {
-    /// A disk with these files, which are none yet.
+    /// Creates a disk on top of an empty file system.
     fn new(files: Files) -> Self;
 
-    /// Its files.
+    /// Returns the disk's files.
     fn files(&self) -> &Files;
 
-    /// Its files, to do them harm.
+    /// Returns the disk's files for fault injection.
     fn files_mut(&mut self) -> &mut Files;
 
-    /// The power goes. What was not synced is old, new or torn.
+    /// Simulates a power loss. Unsynced writes may survive, be lost or be torn.
     fn crash(&mut self);
 
-    /// The process ends and the machine does not: what was written is there, unless the disk is doomed.
+    /// Simulates a process exit without a power loss. All writes survive unless the disk is faulty.
     fn outlive(&mut self);
 
-    /// What somebody has who copies it now.
+    /// Returns a copy of the disk in its current state.
     fn copy(&mut self) -> Self;
 }
 
-/// The files of a machine.
+/// A machine's file system, along with its latency model and injected faults.
 #[derive(Debug)]
 pub struct Files {
     fs: SimFs,
     options: DiskOptions,
     rng: Rng,
     stalled_until: Time,
-    /// Bytes that all files together may have.
+    /// The maximum total size of all files, in bytes.
     capacity: Option<u64>,
     is_doomed: bool,
 }
 
 impl Files {
-    /// None.
+    /// Creates an empty file system.
     pub fn new(options: DiskOptions, rng: Rng) -> Files {
         let (stalled_until, capacity, is_doomed) = (0, None, false);
         Files { fs: SimFs::new(), options, rng, stalled_until, capacity, is_doomed }
     }
 
-    /// None, on as slow a disk.
+    /// Returns an empty file system with the same latency model.
     pub fn emptied(&mut self) -> Files {
         Files::new(self.options.clone(), self.rng.fork())
     }
 
-    /// The file system.
+    /// Returns the underlying simulated file system.
     pub fn fs(&self) -> &SimFs {
         &self.fs
     }
 
-    /// The disk's random numbers.
+    /// Returns the disk's random number generator.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.rng
     }
 
-    /// Replaces the latencies.
+    /// Replaces the latency model.
     pub fn set_options(&mut self, options: DiskOptions) {
         self.options = options;
     }
 
-    /// How long the next thing takes once the disk does something.
+    /// Samples the latency of the next operation, excluding any stall.
     pub fn latency(&mut self) -> Time {
         let DiskOptions { latency_min, latency_mean, slow } = self.options;
         let latency = latency_min + exponential(&mut self.rng, latency_mean);
         if self.rng.chance(slow) { latency * 50 } else { latency }
     }
 
-    /// When the disk does something again: `now`, if it does not stand still.
+    /// Returns the time at which the disk can start an operation. This is `now` unless the disk is
+    /// stalled.
     pub fn free_at(&self, now: Time) -> Time {
         self.stalled_until.max(now)
     }
 
-    /// The disk does nothing before `until`.
+    /// Stalls the disk until `until`.
     pub fn stall(&mut self, until: Time) {
         self.stalled_until = until;
     }
 
-    /// So many more syncs succeed, and the one after them fails.
+    /// Makes an fsync fail after `successes` more successful ones.
     pub fn fail_sync(&mut self, successes: u64) {
         self.is_doomed = true;
         self.fs.fail_sync(successes);
     }
 
-    /// The power goes in the operation after so many more.
+    /// Cuts the power during the operation that follows the next `operations` operations.
     pub fn cut_power_after(&mut self, operations: u64) {
         self.is_doomed = true;
         self.fs.cut_power_after(operations);
     }
 
-    /// Whether its errors are expected.
+    /// Returns true if a fault was injected, so that I/O errors are expected.
     pub fn is_doomed(&self) -> bool {
         self.is_doomed
     }
 
-    /// Leaves room for `room` more bytes, or for any number.
+    /// Limits the free space to `free_space` bytes. `None` removes the limit.
     pub fn set_room(&mut self, room: Option<u64>) {
         self.capacity = room.map(|room| self.used(Path::new("/")) + room);
         self.fs.set_capacity(self.capacity);
     }
 
-    /// Whether room was made short, and still is.
+    /// Returns true if a free space limit is in effect.
     pub fn is_short(&self) -> bool {
         self.capacity.is_some()
     }
 
-    /// The power goes.
+    /// Simulates a power loss, which also clears any stall or injected I/O error.
     pub fn crash(&mut self) {
         self.fs = self.fs.crash(&mut self.rng);
         self.fs.set_capacity(self.capacity);
         (self.stalled_until, self.is_doomed) = (0, false);
     }
 
-    /// The same files elsewhere, as a crash might leave them now.
+    /// Returns a crash-consistent copy of the files.
     pub fn copy(&mut self) -> Files {
         let fs = self.fs.crash(&mut self.rng);
         Files { fs, ..self.emptied() }
     }
 
-    /// Bytes of all files in a folder and in those below.
+    /// Returns the total size of all files under `dir`, recursively.
     fn used(&self, folder: &Path) -> u64 {
         let paths = self.fs.list(folder).unwrap_or_default();
         let size = |path: &Path| self.fs.open(path).and_then(|file| file.len());
@@ -147,7 +149,7 @@ impl Files {
     }
 }
 
-/// A machine may keep nothing but files.
+/// A disk for machines whose only persistent state is files.
 impl Disk for Files {
     fn new(files: Files) -> Files {
         files

@@ -1,12 +1,16 @@
-//! A virtual world: machines with a process, a disk and a clock each, a network between them, and one queue of events.
+//! The simulated world: a set of machines, the network between them, and a single event queue. Each
+//! machine has a process, a disk and a clock.
 //!
-//! The world knows nothing of Raft. What runs on a machine is a [`Node`], a step machine: it gets an input, and through
-//! its [`Context`] it sends messages, uses its disk, and says what will happen to it later. What happens outside of machines
-//! (people, operators, faults) are *actions* of the world's owner, who schedules them, is handed each when its time
-//! has come, and may then do anything to the world. So nodes, stores and schedulers join by implementing `Node`.
+//! The world is independent of Raft. A process is a state machine that implements [`Node`]. It
+//! receives inputs and uses its [`Context`] to send messages, access its disk and set timers. Raft
+//! nodes, stores and schedulers are all simulated this way. Anything that happens outside the
+//! machines, such as client requests, admin operations and faults, is an *action*. The scenario
+//! that owns the world schedules actions, gets each one back when it is due, and may then modify
+//! the world freely.
 //!
-//! One thread, one queue, no clock: the same seed gives the same world. A process that has ended leaves things behind that
-//! were to happen to it; they are meant for a [`Life`] that is over, and fall on deaf ears.
+//! There is one thread, one queue and no real clock, so the same seed always produces the same run.
+//! Timers and other local events are addressed to a [`ProcessId`], and are dropped if that process
+//! has exited.
 
 pub mod clock;
 pub mod disk;
@@ -33,26 +37,28 @@ use crate::{
     rng::Seed,
 };
 
-/// The number of a machine, from 0.
+/// A zero-based machine index.
 pub type MachineId = usize;
 
-/// What runs on a machine.
+/// A process that runs on a simulated machine.
 pub trait Node: Sized {
-    /// What may happen to it.
+    /// The events that the process handles.
     type Input: Traced + From<(MachineId, Self::Message)>;
-    /// What one sends to another.
+    /// The messages that processes send to each other.
     type Message: Clone + Traced;
-    /// What its machine keeps when it ends.
+    /// The machine's persistent state, which outlives the process.
     type Disk: Disk;
-    /// What lies outside of machines and hears of everything: judges, and those who wait for answers.
+    /// State outside the machines that every process can report to, such as checkers and waiting
+    /// clients.
     type Outside;
-    /// What happens outside of machines.
+    /// An event that the scenario handles, outside any machine.
     type Action: Debug;
 
-    /// Something has happened. Effects go through `context`.
+    /// Handles an input. All side effects go through `context`.
     fn handle(&mut self, input: Self::Input, context: &mut Context<'_, Self>);
 
-    /// Something happens while it stands still. What is given back waits until it goes on.
+    /// Handles an input while the process is frozen. A returned input is queued until the process
+    /// resumes.
     fn asleep(
         &mut self,
         _rest: Rest,
@@ -62,28 +68,29 @@ pub trait Node: Sized {
         Some(input)
     }
 
-    /// It goes on, and hears next what has waited.
+    /// Called when the process resumes, before its queued inputs are delivered.
     fn wake(&mut self, _context: &mut Context<'_, Self>) {}
 
-    /// Something has reached nobody. What is given back is told to the process that sent it, if one did.
+    /// Called when an input cannot be delivered. A returned input is passed to the sending process,
+    /// if there is one.
     fn unheard(_input: Self::Input, _outside: &mut Self::Outside) -> Option<Self::Input> {
         None
     }
 }
 
-/// What of a process stands still.
+/// The part of a process that is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// All of it, as by SIGSTOP.
+    /// The entire process, as with SIGSTOP.
     Whole,
-    /// One thread; those that only read go on.
+    /// Only the core's thread. Reader threads keep running.
     Core,
 }
 
-/// A process, from its start to its end.
+/// Identifies one process from start to exit. A restarted process gets a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
-    /// Where it runs.
+    /// The machine that the process runs on.
     pub machine: MachineId,
     number: u64,
 }
@@ -96,17 +103,17 @@ enum Event<N: Node> {
     Action(N::Action),
 }
 
-/// What a process may do while it handles an input.
+/// The environment of a process while it handles an input.
 pub struct Context<'a, N: Node> {
     /// The machine's disk.
     pub disk: &'a mut N::Disk,
-    /// The machine's random numbers.
+    /// The machine's random number generator.
     pub rng: &'a mut Rng,
-    /// The network.
+    /// The simulated network.
     pub network: &'a mut Network,
-    /// Who hears of everything.
+    /// The shared state outside the machines.
     pub outside: &'a mut N::Outside,
-    /// What happened so far.
+    /// The event trace.
     pub trace: &'a mut Trace,
     life: Life,
     clock: MachineClock,
@@ -117,32 +124,33 @@ pub struct Context<'a, N: Node> {
 }
 
 impl<N: Node> Context<'_, N> {
-    /// The process, in this life.
+    /// Returns the id of this process.
     pub fn life(&self) -> Life {
         self.life
     }
 
-    /// The machine it runs on.
+    /// Returns the machine that the process runs on.
     pub fn machine(&self) -> MachineId {
         self.life.machine
     }
 
-    /// What the machine's monotonic clock shows, in microseconds.
+    /// Returns the machine's monotonic clock reading, in microseconds.
     pub fn monotonic(&self) -> u64 {
         self.clock.monotonic(self.now)
     }
 
-    /// What the machine takes for the date, in microseconds.
+    /// Returns the machine's wall clock reading, in microseconds.
     pub fn wall(&self) -> i64 {
         self.clock.wall(self.now)
     }
 
-    /// The world's time. For disks, networks and checkers; a process that decides by it cheats.
+    /// Returns the global virtual time. It is meant for disks, the network and checkers. The code
+    /// under test must not base decisions on it.
     pub fn now(&self) -> Time {
         self.now
     }
 
-    /// Sends a message. It may be lost, late or doubled.
+    /// Sends a message, which may be lost, delayed or duplicated.
     pub fn send(&mut self, to: MachineId, message: N::Message) {
         self.trace.note(message.number());
         for time in self.network.send(self.now, self.life.machine, to) {
@@ -150,52 +158,55 @@ impl<N: Node> Context<'_, N> {
         }
     }
 
-    /// A message of this process arrives at `time`, if the network lets it through then.
+    /// Schedules a message from this process to arrive at `time`. It is dropped if the link is
+    /// blocked at that time.
     pub fn arrives(&mut self, time: Time, to: MachineId, message: N::Message) {
         self.queue.schedule(time, Event::Message { from: self.life, to, message });
     }
 
-    /// Something happens to this process after `delay`.
+    /// Schedules an input for this process after `delay`.
     pub fn after(&mut self, delay: Time, input: N::Input) {
         self.tell(delay, self.life, input);
     }
 
-    /// Something happens to this process once its own clock has moved on by `delay`.
+    /// Schedules an input for this process after `delay`, as measured by the machine's own clock.
     pub fn timer(&mut self, delay: Time, input: N::Input) {
         self.after(self.clock.world_duration(delay), input);
     }
 
-    /// Something happens to a process after `delay`, if it still lives.
+    /// Schedules an input for process `pid` after `delay`. The input is dropped if that process has
+    /// exited by then.
     pub fn tell(&mut self, delay: Time, life: Life, input: N::Input) {
         let event = Event::Input { to: life.machine, life: Some(life), input };
         self.queue.schedule(self.now + delay, event);
     }
 
-    /// Something reaches a machine after `delay`, whatever runs there.
+    /// Schedules an input after `delay` for whichever process is then running on machine `to`.
     pub fn reach(&mut self, delay: Time, to: MachineId, input: N::Input) {
         self.queue.schedule(self.now + delay, Event::Input { to, life: None, input });
     }
 
-    /// The process ends after this input, as after a failed sync. Its owner may start it anew.
+    /// Makes the process exit after the current input, for example because an fsync failed. The
+    /// scenario may restart it.
     pub fn stop(&mut self) {
         *self.ends = true;
     }
 
-    /// The process stands still for `duration` after this input.
+    /// Freezes the process for `duration` after the current input.
     pub fn stand_still(&mut self, duration: Time) {
         *self.rests_for = Some(duration);
     }
 
-    /// A line of the text trace, if there is one.
+    /// Writes a line to the text trace, if it is enabled.
     pub fn line(&self, words: impl FnOnce() -> String) {
         self.trace.line(self.now, || format!("  m{} {}", self.life.machine, words()));
     }
 }
 
-/// One machine.
+/// A simulated machine.
 struct Machine<N: Node> {
     process: Option<N>,
-    /// Counts the starts.
+    /// The number of times a process was started on this machine.
     starts: u64,
     disk: N::Disk,
     clock: MachineClock,
@@ -203,43 +214,43 @@ struct Machine<N: Node> {
     frozen: Option<Frozen<N>>,
 }
 
-/// While a process stands still, what would have reached it waits here, with who sent it.
+/// The state of a frozen process, which queues incoming inputs along with their senders.
 struct Frozen<N: Node> {
     rest: Rest,
     waiting: Vec<(Option<Life>, N::Input)>,
 }
 
-/// How a world is built.
+/// Options for building a world.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WorldOptions {
-    /// The order of events of one moment.
+    /// How simultaneous events are ordered.
     pub tie_break: TieBreak,
-    /// The network.
+    /// The network options.
     pub network: NetworkOptions,
-    /// Every machine's disk.
+    /// The disk options, which apply to all machines.
     pub disk: DiskOptions,
-    /// Every machine's clock; there are as many machines as clocks.
+    /// One clock per machine. This also determines the number of machines.
     pub clocks: Vec<MachineClock>,
-    /// Whether a trace is printed.
+    /// Whether to print a trace.
     pub text: TraceText,
 }
 
-/// Machines, what connects them, and what happens next.
+/// The machines, the network and the queue of pending events.
 pub struct World<N: Node> {
     now: Time,
     queue: Queue<Event<N>>,
     machines: Vec<Machine<N>>,
-    /// The network, for whoever plays the villain.
+    /// The network, exposed for fault injection.
     pub network: Network,
-    /// What happened so far.
+    /// The event trace.
     pub trace: Trace,
-    /// Who hears of everything.
+    /// The shared state outside the machines.
     pub outside: N::Outside,
     stopped: Vec<MachineId>,
 }
 
 impl<N: Node> World<N> {
-    /// A world of machines without processes.
+    /// Creates a world in which no process is running yet.
     pub fn new(seed: Seed, options: WorldOptions, outside: N::Outside) -> World<N> {
         let machine = |(id, clock): (usize, &MachineClock)| Machine {
             process: None,
@@ -260,27 +271,27 @@ impl<N: Node> World<N> {
         }
     }
 
-    /// The time.
+    /// Returns the current virtual time.
     pub fn now(&self) -> Time {
         self.now
     }
 
-    /// How many machines there are.
+    /// Returns the number of machines.
     pub fn len(&self) -> usize {
         self.machines.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if there are no machines.
     pub fn is_empty(&self) -> bool {
         self.machines.is_empty()
     }
 
-    /// The process of a machine, if it runs.
+    /// Returns the process on `machine`, if one is running.
     pub fn process(&self, machine: MachineId) -> Option<&N> {
         self.machines[machine].process.as_ref()
     }
 
-    /// The running processes with their machines.
+    /// Iterates over the running processes and their machines.
     pub fn processes(&self) -> impl Iterator<Item = (MachineId, &N)> {
         self.machines
             .iter()
@@ -288,70 +299,70 @@ impl<N: Node> World<N> {
             .filter_map(|(id, machine)| Some((id, machine.process.as_ref()?)))
     }
 
-    /// How often processes were started, on all machines.
+    /// Returns the total number of process starts across all machines.
     pub fn starts(&self) -> u64 {
         self.machines.iter().map(|machine| machine.starts).sum()
     }
 
-    /// The disk of a machine.
+    /// Returns a machine's disk.
     pub fn disk(&self, machine: MachineId) -> &N::Disk {
         &self.machines[machine].disk
     }
 
-    /// The disk of a machine, to do it harm, or to put another one in its place while nothing runs.
+    /// Returns a machine's disk, to inject faults or to replace it while the machine is down.
     pub fn disk_mut(&mut self, machine: MachineId) -> &mut N::Disk {
         &mut self.machines[machine].disk
     }
 
-    /// The clock of a machine.
+    /// Returns a machine's clock, to inject clock jumps.
     pub fn clock_mut(&mut self, machine: MachineId) -> &mut MachineClock {
         &mut self.machines[machine].clock
     }
 
-    /// What the monotonic clock of a machine shows.
+    /// Returns a machine's monotonic clock reading, in microseconds.
     pub fn monotonic(&self, machine: MachineId) -> u64 {
         self.machines[machine].clock.monotonic(self.now)
     }
 
-    /// What a machine takes for the date, in microseconds.
+    /// Returns a machine's wall clock reading, in microseconds.
     pub fn wall(&self, machine: MachineId) -> i64 {
         self.machines[machine].clock.wall(self.now)
     }
 
-    /// A generator for a process that is about to be started on a machine.
+    /// Returns a random number generator for a process that is about to start on `machine`.
     pub fn fork_rng(&mut self, machine: MachineId) -> Rng {
         self.machines[machine].rng.fork()
     }
 
-    /// Something of the owner's will happen after `delay`.
+    /// Schedules a scenario action after `delay`.
     pub fn schedule(&mut self, delay: Time, action: N::Action) {
         self.queue.schedule(self.now + delay, Event::Action(action));
     }
 
-    /// Something is done after `delay`, whatever has become of whom.
+    /// Runs a callback after `delay`, regardless of which processes are running.
     pub fn later(&mut self, delay: Time, then: Box<dyn FnOnce()>) {
         self.queue.schedule(self.now + delay, Event::Later(then));
     }
 
-    /// Something reaches a machine after `delay`.
+    /// Schedules an input after `delay` for whichever process is then running on machine `to`.
     pub fn reach(&mut self, delay: Time, to: MachineId, input: N::Input) {
         self.queue.schedule(self.now + delay, Event::Input { to, life: None, input });
     }
 
-    /// Something happens to a process now.
+    /// Delivers an input to a machine's process immediately.
     pub fn input(&mut self, machine: MachineId, input: N::Input) {
         self.deliver(None, machine, input);
     }
 
-    /// Machines whose process has ended itself since the last call.
+    /// Returns the machines whose process has exited by itself since the last call.
     pub fn take_stopped(&mut self) -> Vec<MachineId> {
         std::mem::take(&mut self.stopped)
     }
 
-    /// Starts a process on a machine where none runs; `begin` is the first thing that happens to it.
+    /// Starts a process on an idle machine and delivers `begin` as its first input.
     pub fn start(&mut self, machine: MachineId, process: N, begin: N::Input) {
         let slot = &mut self.machines[machine];
-        assert!(slot.process.is_none(), "one process a machine");
+        assert!(slot.process.is_none(), "machine {machine} already runs a process");
         slot.starts += 1;
         slot.process = Some(process);
         self.trace.note(mix(machine as u64));
@@ -359,30 +370,30 @@ impl<N: Node> World<N> {
         self.input(machine, begin);
     }
 
-    /// The power of a machine goes. Its disk keeps what was synced and any part of the rest.
+    /// Cuts a machine's power. Its disk keeps all fsynced data and an arbitrary part of the rest.
     pub fn crash(&mut self, machine: MachineId) {
-        self.trace.line(self.now, || format!("m{machine} loses its power"));
+        self.trace.line(self.now, || format!("m{machine} loses power"));
         self.end(machine);
         self.machines[machine].disk.crash();
     }
 
-    /// The process of a machine is killed; what it has written is there.
+    /// Kills a machine's process. Its writes survive, even without fsync.
     pub fn kill(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} is killed"));
         self.end(machine);
         self.machines[machine].disk.outlive();
     }
 
-    /// The disk of a machine without process is replaced by an empty one.
+    /// Replaces a machine's disk with an empty one. The machine must be down.
     pub fn wipe(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} loses its disk"));
         let slot = &mut self.machines[machine];
-        assert!(slot.process.is_none(), "a disk is replaced while nothing runs");
+        assert!(slot.process.is_none(), "cannot wipe the disk of running machine {machine}");
         slot.disk = N::Disk::new(slot.disk.files_mut().emptied());
     }
 
-    /// The process of a machine stands still for `duration`, or a part of it. Its clock goes on; what reaches it waits, and
-    /// comes all at once afterwards.
+    /// Freezes a machine's process, or part of it, for `duration`. The clock keeps running.
+    /// Incoming inputs are queued and delivered in a burst when the process resumes.
     pub fn freeze(&mut self, machine: MachineId, duration: Time, rest: Rest) {
         let life = self.life(machine);
         let slot = &mut self.machines[machine];
@@ -393,30 +404,30 @@ impl<N: Node> World<N> {
         }
     }
 
-    /// A process that stands still goes on now.
+    /// Resumes a frozen process immediately.
     pub fn thaw(&mut self, machine: MachineId) {
         let Some(frozen) = self.machines[machine].frozen.take() else { return };
-        self.trace.line(self.now, || format!("m{machine} goes on"));
+        self.trace.line(self.now, || format!("m{machine} resumes"));
         self.with(machine, N::wake);
         for (from, input) in frozen.waiting {
             self.deliver(from, machine, input);
         }
     }
 
-    /// What of the process of a machine stands still, if something does.
+    /// Returns which part of a machine's process is frozen, if any.
     pub fn rest(&self, machine: MachineId) -> Option<Rest> {
         self.machines[machine].frozen.as_ref().map(|frozen| frozen.rest)
     }
 
-    /// When the next event happens.
+    /// Returns the time of the next event.
     pub fn next_time(&self) -> Option<Time> {
         self.queue.next_time()
     }
 
-    /// The next event happens. An action is only given back: it is its owner's to perform.
+    /// Runs the next event. If the event is an action, returns it for the scenario to perform.
     pub fn step(&mut self) -> Option<N::Action> {
         let (time, event) = self.queue.pop()?;
-        debug_assert!(self.now <= time, "time goes on");
+        debug_assert!(self.now <= time, "virtual time went backwards");
         self.now = time;
         match event {
             Event::Input { to, life, input } => {
@@ -455,7 +466,8 @@ impl<N: Node> World<N> {
         None
     }
 
-    /// Does something with the process of a machine, if one runs, whether it stands still or not.
+    /// Calls `act` on a machine's process, even if it is frozen. Returns `None` if no process is
+    /// running.
     pub fn with<T>(
         &mut self,
         machine: MachineId,
@@ -488,7 +500,7 @@ impl<N: Node> World<N> {
         Some(result)
     }
 
-    /// The life that the process of a machine has, or had last.
+    /// Returns the id of the current or most recent process on `machine`.
     fn life(&self, machine: MachineId) -> Life {
         Life { machine, number: self.machines[machine].starts }
     }
@@ -498,7 +510,8 @@ impl<N: Node> World<N> {
         slot.process.is_some() && slot.starts == life.number
     }
 
-    /// Hands something to the process of a machine, which may be there and awake, or not.
+    /// Delivers an input to a machine. The input is queued if the process is frozen, and bounced if
+    /// no process is running.
     fn deliver(&mut self, from: Option<Life>, to: MachineId, input: N::Input) {
         if self.machines[to].process.is_none() {
             return self.nobody_hears(from, input);
@@ -530,7 +543,7 @@ impl<N: Node> World<N> {
     fn end(&mut self, machine: MachineId) {
         let slot = &mut self.machines[machine];
         slot.process = None;
-        // Who has sent something learns that it did not arrive.
+        // Notify the senders of queued messages that they were not delivered.
         let waiting = slot.frozen.take().map(|frozen| frozen.waiting).unwrap_or_default();
         for (from, input) in waiting.into_iter().filter(|(from, _)| from.is_some()) {
             self.nobody_hears(from, input);

@@ -1,83 +1,83 @@
-//! The network between machines: messages that are delayed, lost, doubled, reordered, or not let through.
+//! A simulated network that delays, drops, duplicates, reorders and blocks messages.
 //!
-//! Every directed link is on its own: a partition may let through one direction only, and one link may be clogged
-//! while the others are quick. A message that is under way when its link is cut is lost. So is one whose bytes are damaged: a
-//! real link's checksum notices that.
+//! Each directed link is independent. A partition may block only one direction, and one link may be
+//! clogged while the others are fast. A message is lost if its link is blocked when it is sent or
+//! when it arrives. Corruption is modelled as loss, because a real link's checksum would detect it.
 
 use runtime::Rng;
 
 use super::queue::Time;
 
-/// How bad the network is.
+/// The delay and fault model of the network.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NetworkOptions {
-    /// Microseconds that the quickest message takes.
+    /// The minimum message delay, in microseconds.
     pub delay_min: u64,
-    /// Microseconds that a message takes more than that, on average (the distribution is exponential).
+    /// The mean additional delay in microseconds, which is exponentially distributed.
     pub delay_mean: u64,
-    /// How often a message is slow, by twenty times.
+    /// The probability that a message takes 20 times as long.
     pub slow: f64,
-    /// How often a message is lost.
+    /// The probability that a message is lost.
     pub loss: f64,
-    /// How often a message arrives twice.
+    /// The probability that a message is delivered twice.
     pub duplicate: f64,
-    /// How often a message may overtake earlier ones.
+    /// The probability that a message is allowed to overtake earlier ones.
     pub reorder: f64,
 }
 
 impl NetworkOptions {
-    /// A network without faults.
+    /// Returns options for a network with delays but no faults.
     pub fn healthy(delay_min: u64, delay_mean: u64) -> NetworkOptions {
         NetworkOptions { delay_min, delay_mean, slow: 0.0, loss: 0.0, duplicate: 0.0, reorder: 0.0 }
     }
 }
 
-/// What the network did.
+/// Network statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkCounters {
-    /// Messages handed to the network.
+    /// The number of messages sent.
     pub sent: u64,
-    /// Messages that were lost by chance.
+    /// The number of messages dropped at random.
     pub lost: u64,
-    /// Messages that a partition stopped.
+    /// The number of messages dropped by a partition.
     pub blocked: u64,
-    /// Messages that arrived twice.
+    /// The number of messages duplicated.
     pub duplicated: u64,
 }
 
-/// Which direction of a machine's links.
+/// Selects a machine's links by direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Both.
+    /// Both inbound and outbound links.
     Both,
-    /// What others send to it is lost.
+    /// Inbound links only.
     In,
-    /// What it sends is lost.
+    /// Outbound links only.
     Out,
 }
 
-/// All links between `machines` machines.
+/// The directed links between all pairs of machines.
 #[derive(Debug)]
 pub struct Network {
     machines: usize,
     options: NetworkOptions,
     rng: Rng,
     links: Vec<Link>,
-    /// What it did so far.
+    /// Statistics for the run so far.
     pub counters: NetworkCounters,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Link {
     blocked: bool,
-    /// Nothing arrives before.
+    /// Messages sent on this link arrive no earlier than this time.
     clogged_until: Time,
-    /// When the last message that keeps order arrives.
+    /// The arrival time of the last in-order message.
     last: Time,
 }
 
 impl Network {
-    /// A network in which everybody reaches everybody.
+    /// Creates a fully connected network.
     pub fn new(machines: usize, options: NetworkOptions, rng: Rng) -> Network {
         Network {
             machines,
@@ -88,12 +88,13 @@ impl Network {
         }
     }
 
-    /// Replaces the probabilities and delays; partitions stay.
+    /// Replaces the probabilities and delays. Existing partitions remain in place.
     pub fn set_options(&mut self, options: NetworkOptions) {
         self.options = options;
     }
 
-    /// When a message that is sent at `now` arrives: not at all, once or twice.
+    /// Returns the arrival times of a message sent at `now`: none if it is lost, and two if it is
+    /// duplicated.
     pub fn send(&mut self, now: Time, from: usize, to: usize) -> Vec<Time> {
         self.counters.sent += 1;
         if self.links[self.link(from, to)].blocked {
@@ -112,20 +113,21 @@ impl Network {
         times
     }
 
-    /// Whether a message that has been on its way gets through at the end.
+    /// Returns true if an arriving message can be delivered. Otherwise, counts the message as
+    /// blocked.
     pub fn lets_through(&mut self, from: usize, to: usize) -> bool {
         let blocked = self.links[self.link(from, to)].blocked;
         self.counters.blocked += u64::from(blocked);
         !blocked
     }
 
-    /// Cuts or joins the link in one direction.
+    /// Blocks or unblocks the link from `from` to `to`.
     pub fn set_blocked(&mut self, from: usize, to: usize, blocked: bool) {
         let link = self.link(from, to);
         self.links[link].blocked = blocked;
     }
 
-    /// Cuts a machine off from all others, or joins it to them.
+    /// Isolates a machine from all others in the given direction, or reconnects it.
     pub fn set_isolated(&mut self, machine: usize, side: Side, isolated: bool) {
         for other in (0..self.machines).filter(|&other| other != machine) {
             if side != Side::Out {
@@ -137,12 +139,12 @@ impl Network {
         }
     }
 
-    /// Whether the link is cut in this direction.
+    /// Returns true if the link from `from` to `to` is blocked.
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.links[self.link(from, to)].blocked
     }
 
-    /// Joins every link and ends every clog.
+    /// Unblocks and unclogs all links.
     pub fn heal(&mut self) {
         for link in &mut self.links {
             link.blocked = false;
@@ -150,7 +152,7 @@ impl Network {
         }
     }
 
-    /// Holds back everything that is sent over the link from now on until `until`.
+    /// Delays all new messages on the link until `until`.
     pub fn clog(&mut self, from: usize, to: usize, until: Time) {
         let link = self.link(from, to);
         self.links[link].clogged_until = until;
@@ -178,7 +180,7 @@ impl Network {
     }
 }
 
-/// A number with an exponential distribution, at most ten times its mean.
+/// Samples an exponential distribution, capped at ten times its mean.
 pub(crate) fn exponential(rng: &mut Rng, mean: u64) -> u64 {
     let drawn = -(1.0 - rng.f64()).ln() * mean as f64;
     (drawn as u64).min(mean.saturating_mul(10))

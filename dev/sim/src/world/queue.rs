@@ -1,22 +1,22 @@
-//! What happens next: events by virtual time.
+//! The event queue, ordered by virtual time.
 
 use std::{cmp::Ordering, collections::BinaryHeap};
 
 use runtime::Rng;
 
-/// Microseconds since the run began.
+/// Virtual time in microseconds since the start of the run.
 pub type Time = u64;
 
-/// Which of several events of the same moment comes first.
+/// How events with the same timestamp are ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TieBreak {
-    /// The one that was scheduled first.
+    /// In the order in which they were scheduled.
     Fifo,
-    /// Any.
+    /// In random order.
     Random,
 }
 
-/// Events in the order in which they happen.
+/// A priority queue of events, earliest first.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Entry<E>>,
@@ -30,17 +30,17 @@ struct Entry<E> {
     time: Time,
     tie: u64,
     number: u64,
-    /// Boxed: an entry moves from place to place in the heap.
+    /// Boxed to keep entries cheap to move within the heap.
     event: Box<E>,
 }
 
 impl<E> Queue<E> {
-    /// An empty queue. `rng` is asked only for random ties.
+    /// Creates an empty queue. `rng` is only used for random tie-breaking.
     pub fn new(tie_break: TieBreak, rng: Rng) -> Queue<E> {
         Queue { heap: BinaryHeap::new(), tie_break, rng, scheduled: 0 }
     }
 
-    /// `event` will happen at `time`.
+    /// Schedules `event` at `time`.
     pub fn schedule(&mut self, time: Time, event: E) {
         self.scheduled += 1;
         let tie = match self.tie_break {
@@ -50,22 +50,22 @@ impl<E> Queue<E> {
         self.heap.push(Entry { time, tie, number: self.scheduled, event: Box::new(event) });
     }
 
-    /// When the next event happens.
+    /// Returns the time of the next event.
     pub fn next_time(&self) -> Option<Time> {
         self.heap.peek().map(|entry| entry.time)
     }
 
-    /// The next event and its time.
+    /// Removes and returns the next event and its time.
     pub fn pop(&mut self) -> Option<(Time, E)> {
         self.heap.pop().map(|entry| (entry.time, *entry.event))
     }
 
-    /// How many events wait.
+    /// Returns the number of pending events.
     pub fn len(&self) -> usize {
         self.heap.len()
     }
 
-    /// Whether nothing will ever happen.
+    /// Returns true if there are no pending events.
     pub fn is_empty(&self) -> bool {
         self.heap.is_empty()
     }
@@ -92,7 +92,8 @@ impl<E> PartialOrd for Entry<E> {
 }
 
 impl<E> Ord for Entry<E> {
-    /// The heap gives its greatest, so the earliest is the greatest.
+    /// Reverses the order, because `BinaryHeap` is a max-heap and the earliest event must come
+    /// first.
     fn cmp(&self, other: &Self) -> Ordering {
         other.key().cmp(&self.key())
     }
@@ -129,6 +130,6 @@ mod tests {
         let one = drain(filled(TieBreak::Random, 1));
         assert_eq!(one, drain(filled(TieBreak::Random, 1)));
         assert_ne!(one, drain(filled(TieBreak::Random, 2)));
-        assert_eq!((one[0], one[21]), (200, 100), "time still decides first");
+        assert_eq!((one[0], one[21]), (200, 100), "events should still be ordered by time");
     }
 }

@@ -1,4 +1,4 @@
-//! The world with nodes that do next to nothing: they count, pass a token round, and write what they hear.
+//! Tests the world with trivial nodes that count timer ticks and pass a token around a ring.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use runtime::Fs;
 
 use super::*;
 
-/// Counts what reaches it, and writes every message to its disk before it passes it on.
+/// A node that counts timer ticks, and writes each message to disk before forwarding it.
 #[derive(Debug, Default)]
 struct Counter {
     timers: u64,
@@ -70,10 +70,10 @@ impl Node for Counter {
                 context.send((machine + 1) % 3, byte);
             }
             Input::Asked(byte) => {
-                context.outside.push(format!("m{machine} was asked {byte}"));
+                context.outside.push(format!("m{machine} got request {byte}"));
                 context.send((machine + 1) % 3, byte);
             }
-            Input::Unheard => context.outside.push(format!("m{machine} was not heard")),
+            Input::Unheard => context.outside.push(format!("m{machine} failed to deliver")),
         }
     }
 
@@ -85,7 +85,8 @@ impl Node for Counter {
 fn world(seed: u64, tie_break: TieBreak, faulty: bool) -> World<Counter> {
     let mut network = NetworkOptions::healthy(100, 500);
     if faulty {
-        // More are lost than doubled: who hears one sends one.
+        // Each received message triggers another, so loss must exceed duplication to keep traffic
+        // bounded.
         (network.loss, network.duplicate) = (0.07, 0.03);
         network.reorder = 0.1;
     }
@@ -171,7 +172,7 @@ fn after_a_crash_nothing_of_the_former_life_is_heard() {
     run_until(&mut world, 1_000_000);
     assert!(world.process(1).is_none());
     let timers = world.process(0).unwrap().timers;
-    assert!(timers <= 100, "one chain of timers, not two: {timers}");
+    assert!(timers <= 100, "timers from before the crash should not fire: {timers} ticks");
 }
 
 #[test]
@@ -186,10 +187,10 @@ fn who_sends_to_nobody_is_told_also_if_the_receiver_dies_in_its_sleep() {
         world.reach(0, 0, Input::Asked(9));
         run_until(&mut world, 500_000);
         if sleeps {
-            assert_eq!(world.outside, ["m0 was asked 9"]);
+            assert_eq!(world.outside, ["m0 got request 9"]);
             world.crash(1);
         }
-        assert_eq!(world.outside, ["m0 was asked 9", "m0 was not heard"]);
+        assert_eq!(world.outside, ["m0 got request 9", "m0 failed to deliver"]);
     }
 }
 

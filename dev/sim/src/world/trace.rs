@@ -1,24 +1,25 @@
-//! What happened: a hash of every event, and, if asked for, a line of text for each.
+//! The event trace: a running hash of all events, plus optional text output.
 //!
-//! Two runs with the same hash did the same. The hash is not cryptographic; it must notice a difference, not an enemy.
+//! Two runs with the same hash executed the same events. The hash is not cryptographic, because it
+//! only needs to detect accidental nondeterminism.
 
 use crate::hash::{fingerprint, mix};
 
 use super::queue::Time;
 
-/// Whether lines of text are wanted.
+/// Whether the trace is printed as text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TraceText {
-    /// Only the hash.
+    /// Only computes the hash.
     #[default]
     Off,
-    /// Each line goes to standard output at once, so that it is there even if the run ends in a panic.
+    /// Prints each line to stdout immediately, so that the output survives a panic.
     Print,
 }
 
-/// Something that has a place in the trace.
+/// A value that can be recorded in the trace hash.
 pub trait Traced {
-    /// A number that stands for it.
+    /// Returns a number that identifies the value in the trace hash.
     fn number(&self) -> u64;
 }
 
@@ -29,7 +30,7 @@ impl Traced for raft::Message {
     }
 }
 
-/// Notes what happens.
+/// Records the events of a run.
 #[derive(Clone, Debug)]
 pub struct Trace {
     hash: u64,
@@ -38,22 +39,22 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Nothing has happened.
+    /// Creates an empty trace.
     pub fn new(text: TraceText) -> Trace {
         Trace { hash: 0x243f_6a88_85a3_08d3, events: 0, text }
     }
 
-    /// The hash of everything so far.
+    /// Returns the hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Events so far. The last one has this number.
+    /// Returns the number of events so far, which is also the number of the latest event.
     pub fn events(&self) -> u64 {
         self.events
     }
 
-    /// An event begins: `kind` and `details` say which.
+    /// Records the start of an event, identified by `kind` and `details`.
     pub fn event(&mut self, now: Time, kind: u64, details: [u64; 2]) {
         self.events += 1;
         self.note(now ^ kind.rotate_left(56));
@@ -61,17 +62,19 @@ impl Trace {
         self.note(details[1]);
     }
 
-    /// Something that the current event has brought about.
+    /// Mixes an effect of the current event into the hash.
     pub fn note(&mut self, what: u64) {
         self.hash = mix(self.hash ^ what);
     }
 
-    /// Whether [`line`](Trace::line) prints: who builds expensive lines asks first.
+    /// Returns true if [`line`](Trace::line) prints anything. Check this before building expensive
+    /// output.
     pub fn is_printed(&self) -> bool {
         self.text == TraceText::Print
     }
 
-    /// A line of text: event number, milliseconds, words.
+    /// Prints a trace line with the event number and the time in milliseconds, if printing is
+    /// enabled.
     pub fn line(&self, now: Time, words: impl FnOnce() -> String) {
         if self.is_printed() {
             let (millis, micros) = (now / 1000, now % 1000);

@@ -1,5 +1,5 @@
-//! All tests of the simulator from outside, in one program: a few seeds of its own worlds, and groups of which half is
-//! another implementation.
+//! The simulator's integration tests, built as one binary. They run a few seeds of each simulation,
+//! and Raft groups that mix our core with raft-rs.
 
 mod mixed;
 mod seeds;

@@ -1,42 +1,45 @@
-//! A second opinion: nodes of crate `raft` and nodes of raft-rs 0.7 form one group, and must agree.
+//! Interoperability tests in which nodes of the `raft` crate ("ours") and of raft-rs 0.7 ("theirs")
+//! form one group and must agree.
 //!
-//! What only one implementation would do, and what both would do but mean differently, shows when each leads, follows
-//! and elects the other. Time is virtual, and one seed decides everything: a seed that has failed is run again with
-//! `RAFT_MIXED_SEED`, which prints its trace. `RAFT_MIXED_SEEDS` says how many seeds are run; the usual number takes
-//! seconds.
+//! Each implementation leads, follows and elects the other, which exposes behaviour that only one
+//! of them has and messages that they interpret differently. Time is virtual, and each run is
+//! determined by its seed. Set `RAFT_MIXED_SEED` to replay one seed and print its trace. Set
+//! `RAFT_MIXED_SEEDS` to change the number of seeds; the default takes a few seconds.
 //!
-//! The world, the clients and the operators are in `mixed/`. An owner of theirs has duties that one of ours has not: to
-//! say what became of each snapshot, to let nothing happen between a snapshot and its application, and to take the
-//! leadership from who is no voter any more. They are done where they are due, with the reason beside them.
+//! The world, the clients and the admin are in `mixed/`. A raft-rs driver has three duties that a
+//! driver of our core does not. It must report the status of every snapshot, apply a snapshot
+//! before doing anything else, and make a leader step down when it is no longer a voter. The code
+//! explains each of these where it performs them.
 //!
-//! # What is translated into what
+//! # Message translation
 //!
-//! `from`, `to` and `term` are the same, if nothing else is said. Requests of theirs for reads have no term: they are
-//! given that of who sends them. Both begin with a snapshot at an index above 0, as both ask for.
+//! `from`, `to` and `term` are copied unless noted otherwise. Read index requests in raft-rs have
+//! no term, so they get the sender's term. Both implementations start from a snapshot at an index
+//! above 0, as both require.
 //!
-//! | ours | theirs | what has to be known |
+//! | ours | raft-rs | notes |
 //! |---|---|---|
-//! | `Append` | `MsgAppend` | equal |
-//! | `AppendResponse`, accepted | `MsgAppendResponse` | equal; to a leader of an older term theirs accepts index 0 and ours rejects it, which means nothing but the newer term; without pre-vote and check of the quorum theirs says nothing: that is said for it |
-//! | `AppendResponse`, rejected: `index`, hint's `index` and `term` | `reject`: `index`, `reject_hint`, `log_term` | equal: both look for the last place whose term is not above the one that was asked for |
-//! | the hint `NEEDS_SNAPSHOT` | a hint at index 0 | their leader finds the beginning of its log compacted, and sends a snapshot |
-//! | - | `request_snapshot` | an owner of theirs may want a snapshot that the log does not call for; none does here |
-//! | `Vote`, `transfer` | `MsgRequestVote`, `context` | equal; a voter of theirs takes what is committed from a request that it refuses, ours from all; `priority` is 0 |
-//! | `PreVote` | `MsgRequestPreVote` | equal: both ask in the term after their own |
-//! | `VoteResponse`, `PreVoteResponse` | `MsgRequestVoteResponse`, `MsgRequestPreVoteResponse` | equal: granted in the term that was asked for, refused in the own one; to a candidate of an older term ours says that there is a newer one, theirs nothing: that is said for it |
-//! | `Committed`, after a refusal | `commit` and `commit_term` of the refusal | one message of theirs is two of ours; ours says the last entry that the candidate may have, theirs the last one |
-//! | `Heartbeat`, `round` | `MsgHeartbeat`, `context` | our round becomes bytes, their context a number (0 if there is none), and each comes back as it was |
-//! | `HeartbeatResponse`, `round` | `MsgHeartbeatResponse`, `context` | as above; `commit` of theirs is dropped: ours takes it from answers to appends |
-//! | `Snapshot` | `MsgSnapshot` | equal; members are sorted, theirs come out of hash sets |
-//! | `TimeoutNow` | `MsgTimeoutNow` | equal |
-//! | `TransferLeader`, `target` | `MsgTransferLeader`, `from` | theirs has the successor in the sender's place |
-//! | `ReadIndex`, `id` | `MsgReadIndex`, the entry's data | who reads and its id become bytes, their context a number; theirs passes requests on |
-//! | `ReadIndexResponse` | `MsgReadIndexResp` | as above; "I can't tell" has no counterpart: who asked is not answered |
-//! | an entry of kind `ConfChange` | `EntryConfChangeV2`, `EntryConfChange` | the same change in two encodings; an empty one leaves a joint state, in theirs only with the transition `Auto` |
-//! | `Node::report_unreachable`, `Node::report_snapshot` | `MsgUnreachable`, `MsgSnapStatus` | not sent: what an owner says to its own node |
-//! | - | `MsgPropose` | not sent: proposals are made where the leader is |
+//! | `Append` | `MsgAppend` | Equivalent. |
+//! | `AppendResponse`, accepted | `MsgAppendResponse` | Equivalent. For a leader with a stale term, raft-rs accepts index 0 while ours rejects it; both only convey the newer term. Without pre-vote and check-quorum raft-rs sends nothing, so the test synthesises the response. |
+//! | `AppendResponse`, rejected: `index`, hint's `index` and `term` | `reject`: `index`, `reject_hint`, `log_term` | Equivalent. Both find the last index whose term is not above the requested one. |
+//! | the hint `NEEDS_SNAPSHOT` | a hint at index 0 | The raft-rs leader finds that index compacted and sends a snapshot. |
+//! | - | `request_snapshot` | A raft-rs driver can request a snapshot explicitly. These tests never do. |
+//! | `Vote`, `transfer` | `MsgRequestVote`, `context` | Equivalent. raft-rs takes the commit index only from requests that it rejects, and ours from all requests. `priority` is 0. |
+//! | `PreVote` | `MsgRequestPreVote` | Equivalent. Both use the sender's term plus one. |
+//! | `VoteResponse`, `PreVoteResponse` | `MsgRequestVoteResponse`, `MsgRequestPreVoteResponse` | Equivalent. A grant carries the requested term, and a rejection the voter's own. Ours tells a stale candidate about the newer term. raft-rs does not, so the test synthesises the response. |
+//! | `Committed`, after a rejection | `commit` and `commit_term` of the rejection | One raft-rs message maps to two of ours. Ours sends the last committed entry that the candidate may have, and raft-rs sends its last committed entry. |
+//! | `Heartbeat`, `round` | `MsgHeartbeat`, `context` | Our round is encoded as bytes, and a raft-rs context is mapped to a number (0 if empty). Each is echoed back unchanged. |
+//! | `HeartbeatResponse`, `round` | `MsgHeartbeatResponse`, `context` | As above. The `commit` field of raft-rs is dropped, because ours takes it from append responses. |
+//! | `Snapshot` | `MsgSnapshot` | Equivalent. Members are sorted, because raft-rs stores them in hash sets. |
+//! | `TimeoutNow` | `MsgTimeoutNow` | Equivalent. |
+//! | `TransferLeader`, `target` | `MsgTransferLeader`, `from` | raft-rs puts the transferee in the sender field. |
+//! | `ReadIndex`, `id` | `MsgReadIndex`, the entry's data | Our reader and read id are encoded as bytes, and a raft-rs context is mapped to a number. raft-rs followers forward these requests. |
+//! | `ReadIndexResponse` | `MsgReadIndexResp` | As above. raft-rs cannot reject a read, so a rejection is dropped. |
+//! | an entry of kind `ConfChange` | `EntryConfChangeV2`, `EntryConfChange` | The same change in two encodings. An empty change leaves a joint configuration, but in raft-rs only with the `Auto` transition. |
+//! | `Node::report_unreachable`, `Node::report_snapshot` | `MsgUnreachable`, `MsgSnapStatus` | Local messages from a driver to its own node, which are never sent. |
+//! | - | `MsgPropose` | Never sent, because proposals are made on the leader. |
 //!
-//! Not here: leases, for which all members must make the same promise.
+//! Leases are not tested, because they require all members to give the same guarantee.
 
 mod disk;
 mod judge;
@@ -53,10 +56,10 @@ use judge::Seen;
 use plan::{Act, ROUND, Scenario, TICK};
 use world::{Trace, World};
 
-/// Ticks with faults.
+/// The duration of the fault injection phase, in ticks.
 const FAULT_TICKS: u64 = 300;
 
-/// What must have happened in every scenario.
+/// Events that every scenario must cover.
 const ALWAYS: &[&str] = &[
     "Ours leads",
     "Theirs leads",
@@ -66,7 +69,7 @@ const ALWAYS: &[&str] = &[
     "Theirs votes for Ours",
 ];
 
-/// Says which seed has failed, and how to see it again.
+/// A guard that prints the replay command if a seed panics.
 struct Running {
     name: &'static str,
     seed: u64,
@@ -81,12 +84,12 @@ impl Drop for Running {
     }
 }
 
-/// A number of the environment, if it is set.
+/// Parses a numeric environment variable, if it is set.
 fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
+    std::env::var(variable).ok().map(|text| text.parse().expect("environment variable should be a number"))
 }
 
-/// Runs a scenario with many seeds. What must be seen must have happened in them.
+/// Runs a scenario with many seeds and asserts that all of its required events occurred.
 fn run(scenario: Scenario) {
     let name = scenario.name;
     if let Some(seed) = number("RAFT_MIXED_SEED") {
@@ -103,9 +106,9 @@ fn run(scenario: Scenario) {
         seen.add(&outcome.seen);
         calm_ticks = calm_ticks.max(outcome.calm_ticks);
     }
-    println!("{name}: {seeds} seeds, at rest after at most {calm_ticks} ticks, {:#?}", seen.0);
+    println!("{name}: {seeds} seeds, converged within {calm_ticks} ticks, {:#?}", seen.0);
     for what in ALWAYS.iter().chain(scenario.must_see) {
-        assert!(0 < seen.count(what), "{what}: never, in {seeds} seeds");
+        assert!(0 < seen.count(what), "required event never occurred in {seeds} seeds: {what}");
     }
 }
 

@@ -1,6 +1,7 @@
-//! A few seeds in a debug build: that they hold, and that a seed is a run.
+//! Runs a few seeds of each simulation in a debug build, to check that they pass and are
+//! deterministic.
 //!
-//! The long runs are `cargo run --release -p sim -- run`; docs/RELIABILITY.md says how.
+//! For long runs, use `cargo run --release -p sim -- run`, as described in docs/RELIABILITY.md.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use sim::{
 
 const SHORT: Settings = Settings::of(2 * SECOND);
 
-/// The same seed is the same run, event for event, and another one is another.
+/// Asserts that a seed always produces the same run, and that different seeds produce different
+/// runs.
 fn seeds_are_runs<S: Simulation>(count: u64) {
     let mut hashes = BTreeSet::new();
     for seed in 1000..1000 + count {
@@ -23,21 +25,21 @@ fn seeds_are_runs<S: Simulation>(count: u64) {
         assert_eq!(one.marks, two.marks, "seed {seed}");
         hashes.insert(one.hash);
     }
-    assert_eq!(hashes.len() as u64, count, "seeds differ");
+    assert_eq!(hashes.len() as u64, count, "different seeds should give different trace hashes");
 }
 
 fn every_property_holds<S: Simulation>(seeds: u64) {
     for seed in 1..=seeds {
         let run = S::run(seed, SHORT);
         assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
-        assert!(run.counts["events"] > 100, "seed {seed} did nothing");
+        assert!(run.counts["events"] > 100, "seed {seed} ran too few events");
     }
 }
 
 fn is_caught<S: Simulation>(mutant: &'static str) {
     let settings = Settings { mutant: Some(mutant), ..S::USUAL };
     let caught = (1..=20).find_map(|seed| S::run(seed, settings).violation);
-    assert!(caught.is_some(), "twenty seeds do not notice {mutant}");
+    assert!(caught.is_some(), "mutant {mutant} was not caught in 20 seeds");
 }
 
 #[test]
@@ -78,7 +80,7 @@ fn a_known_bug_of_stores_is_caught() {
     is_caught::<Stores>("read_before_applied");
 }
 
-/// `CONVERGENCE_SEEDS=1000` runs more of them.
+/// Set `CONVERGENCE_SEEDS=1000` to run more seeds.
 #[test]
 fn clusters_converge_whatever_happens() {
     let count = std::env::var("CONVERGENCE_SEEDS").map_or(16, |text| text.parse().unwrap());

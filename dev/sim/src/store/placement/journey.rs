@@ -1,9 +1,10 @@
-//! An ambush: a region is cut, and the new one moves away from a store and comes back before that store has applied the
-//! cut.
+//! A targeted fault sequence. A region is split, and the new region's peer is moved off a store and
+//! back before that store has applied the split.
 //!
-//! The store's applier stands still meanwhile. It learns from others that its peer of the old region is gone, and then
-//! hears of the new region as one that it never had. What the late cut brings must not take the new peer's place.
-//! Chance alone arranges this once in some hundred seeds.
+//! The store's applier is stalled throughout. The store learns from other peers that its peer of
+//! the parent region was removed, and then receives messages for the new region, which it has never
+//! seen. When it finally applies the split, the result must not replace the newer peer. Random
+//! faults alone only produce this sequence once in a few hundred seeds.
 
 use scheduler::RegionInfo;
 use types::{Bytes, Peer, PeerId, PeerRole, RegionId, StoreId};
@@ -14,25 +15,25 @@ use crate::{
     swarm::SECOND,
 };
 
-/// Microseconds between two looks at how far it has come.
+/// The interval between progress checks, in microseconds.
 const LOOK_EVERY: u64 = 150_000;
 
-/// A region under way.
+/// A round trip in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Journey {
-    /// Where the applier stands still.
+    /// The store whose applier is stalled.
     store: StoreId,
-    /// The region that is cut.
+    /// The parent region.
     old: RegionId,
-    /// Where the one begins that comes of it, travels, and was not there before.
+    /// The start key of the new region, which is the one that moves.
     new: Bytes,
     has_left: bool,
-    /// Then the applier goes on, and it is too late.
+    /// The time at which the applier resumes and the sequence is abandoned.
     until: u64,
 }
 
 impl Placement {
-    /// Begins a journey, or has the one under way take its next step.
+    /// Starts a round trip, or advances the one in progress.
     pub(in crate::store) fn travel(&mut self, world: &mut World, names: &[Bytes]) {
         self.journey = match self.journey.take() {
             Some(journey) if world.now() < journey.until => self.go_on(world, journey),
@@ -54,7 +55,8 @@ impl Placement {
         let store = region.peers.iter().find(follows)?.store_id;
         let machine = world.outside.machine_of(store)?;
         let new = self.split_somewhere(world, names, &known)?;
-        // Long enough for the old peer to miss its leader and to ask others.
+        // Stall long enough for the old peer to lose contact with its leader and ask the others
+        // whether it is still a member.
         let until = world.now() + self.rng.range(8 * SECOND..20 * SECOND);
         world.with(machine, |process, _| process.stall_applier(until));
         Some(Journey { store, old: region.id, new, has_left: false, until })

@@ -1,4 +1,4 @@
-//! What may happen to a store.
+//! The events that a store process handles.
 
 use std::sync::Arc;
 
@@ -25,33 +25,34 @@ use crate::{
     world::{Life, Traced},
 };
 
-/// What one store sends to another.
+/// A message between stores, with an optional snapshot file.
 #[derive(Clone)]
 pub(in crate::store) struct Letter {
     pub(super) message: Box<StoreMessage>,
-    /// The file of a snapshot, and who waits to hear whether it has arrived.
+    /// The snapshot file, and the sending process that is notified of its delivery.
     pub(super) file: Option<(Bytes, Life)>,
 }
 
-/// Something that happens at its time.
+/// An input to a store process.
 pub(in crate::store) enum Event {
-    /// It runs now. Always the first one.
+    /// The process has started. This is always the first event.
     Started,
     Tick,
     Letter(Letter),
-    /// A letter has reached nobody.
+    /// A message from this store was not delivered.
     Unheard(Letter),
-    /// What became of a snapshot.
+    /// The delivery status of a snapshot.
     Sent {
         region_id: RegionId,
         to: PeerId,
         arrived: bool,
     },
-    /// A request of a transaction.
+    /// A transactional request.
     Txn(Box<TxnCall>),
-    /// Something for the store itself: of `storage`, of the scheduler, of people.
+    /// A direct input to the store core, from `storage`, the scheduler or the admin.
     Store(Box<Input<Answer>>),
-    /// The sync of the log is over; if it was done when it began, with this result.
+    /// A log fsync has completed. Holds the ticket if the fsync was already performed when it was
+    /// requested.
     LogSync(Option<Ticket>),
     EngineSync,
     Apply,
@@ -64,17 +65,17 @@ pub(in crate::store) enum Event {
         term: u64,
     },
     Request(Box<Request>),
-    /// A reader on a thread of its own, which has taken its snapshot, looks at the lease.
+    /// A reader thread has taken its engine snapshot and now checks the lease.
     LeaseRead(Box<Request>, Moment, Arc<dyn Snapshot>),
     CheckSplit(SplitJob),
-    /// It has read its mail, and does what has come of it.
+    /// The input batch is complete, so its outputs can be processed.
     Turn,
-    /// The scheduler knows the newest incarnation of its data, or refuses them.
+    /// The scheduler has accepted the store's newest incarnation, or has rejected the store.
     Stays(Result<Option<Incarnation>, scheduler::Error>),
 }
 
 impl Event {
-    /// Whether it happens on a reader's thread.
+    /// Returns true if the event is handled on a reader thread.
     pub(super) fn is_a_readers(&self) -> bool {
         match self {
             Event::LeaseRead(..) | Event::Txn(_) => true,
@@ -83,7 +84,7 @@ impl Event {
         }
     }
 
-    /// It has reached nobody. What is given back is for who sent it.
+    /// Handles an undeliverable event. A returned event is passed to the sender.
     pub(in crate::store) fn unheard(self, outside: &mut Outside) -> Option<Event> {
         match self {
             Event::Letter(letter) => return Some(Event::Unheard(letter)),
@@ -95,7 +96,7 @@ impl Event {
     }
 }
 
-/// Whether a request is a read that a lease may answer.
+/// Returns true if the request is a leader read, which may be served under the lease.
 pub(super) fn is_plain_read(request: &Request) -> bool {
     matches!(request.kind, RequestKind::Read { replica_read: false })
 }
@@ -142,7 +143,7 @@ impl Traced for Letter {
             }
             MessageBody::AmIMember => route ^ 6,
             MessageBody::Gone { region } => route ^ mix(region.epoch.conf_ver << 4 | 7),
-            #[allow(unreachable_patterns, reason = "messages are added to")]
+            #[allow(unreachable_patterns, reason = "more message types may be added")]
             _ => route ^ 8,
         }
     }

@@ -1,4 +1,4 @@
-//! Messages between stores, and the files of snapshots that travel with them.
+//! Transports messages and snapshot files between stores.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use types::Bytes;
 
 use super::{Done, Event, Hands, Letter, Mail, OrFails, StoreProcess, exponential};
 
-/// Microseconds until a sender learns that a snapshot did not arrive.
+/// Microseconds until the sender learns that a snapshot was lost.
 const SNAPSHOT_LOST: u64 = 500_000;
 
 impl StoreProcess {
@@ -19,7 +19,7 @@ impl StoreProcess {
         if let Some(descriptor) = snapshot_in(&message) {
             return self.send_snapshot(message, &descriptor, hands);
         }
-        // If not, nobody lives there any more.
+        // Drop the message if the target store no longer exists.
         if let Some(to) = to.filter(|to| *to != hands.machine()) {
             hands.send(to, Mail::OfStore(Letter { message, file: None }));
         }
@@ -58,18 +58,19 @@ impl StoreProcess {
         {
             let path = self.snapshots.received(descriptor.region.id, descriptor.applied);
             let written = hands.disk.files.fs().replace(&path, &bytes).map_err(|error| {
-                let (operation, source) = ("receiving of a snapshot", Arc::new(error));
+                let (operation, source) = ("snapshot receive", Arc::new(error));
                 engine::Error::Io { operation, path, source }
             });
             let (region_id, to) = (message.region_id, message.to.id);
             let arrived = written.is_ok();
             hands.tell(1, sender, Event::Sent { region_id, to, arrived }.into());
-            written.or_fails("a snapshot is received")?;
+            written.or_fails("snapshot receive succeeds")?;
         }
         self.input(Input::Message(message), hands)
     }
 
-    /// The sender of a snapshot hears for certain that it has not arrived; of everything else, now and then.
+    /// Handles an undelivered message. The store is always notified of a failed snapshot, but only
+    /// sometimes of other messages.
     pub(super) fn was_unheard(&mut self, letter: Letter, hands: &mut Hands<'_>) -> Done {
         let (region_id, peer) = (letter.message.region_id, letter.message.to.id);
         if letter.file.is_some() {
@@ -82,9 +83,9 @@ impl StoreProcess {
     }
 }
 
-/// What a message says of the snapshot that it brings, if it does.
+/// Returns the snapshot descriptor in `message`, if it is a snapshot message.
 fn snapshot_in(message: &StoreMessage) -> Option<Descriptor> {
     let MessageBody::Raft { message: raft, .. } = &message.body else { return None };
     let RaftBody::Snapshot(snapshot) = &raft.body else { return None };
-    Some(Descriptor::decode(&snapshot.data).expect("a store sends what it has made"))
+    Some(Descriptor::decode(&snapshot.data).expect("snapshot descriptor should decode"))
 }

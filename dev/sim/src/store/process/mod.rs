@@ -1,8 +1,10 @@
-//! One store in virtual time: the real store, its log, its applier, its snapshots and its request path.
+//! Drives one store in virtual time, using the real store core, Raft log, applier, snapshots and
+//! request path.
 //!
-//! A store says what is to be done and is told when it was. Here everything between the two takes as long as the seed
-//! says: the sync of its log, that of its engine, its applier, the news of what was applied, snapshots and their files,
-//! the way of a read from the store to the engine.
+//! The store core emits outputs and is notified when they complete. This driver delays each
+//! completion by an amount derived from the seed: log and engine fsyncs, applying entries,
+//! delivering apply results, building and sending snapshots, and passing a read from the store to
+//! the engine.
 
 mod event;
 mod letters;
@@ -45,15 +47,15 @@ pub(super) use self::{
     txns::FIRST_TOKEN,
 };
 
-/// Microseconds for which a store reads its mail, on the average, and how often it reads more than one piece at once, in
-/// runs where it does.
+/// In runs with input batching, the mean time in microseconds that a store collects inputs, and the
+/// probability that an input starts a batch.
 const MAIL_TIME: u64 = 300;
 const MAIL_SHARE: f64 = 0.3;
 
-/// What a step came to: an error ends the process.
+/// The result of a step. An error stops the process.
 type Done<T = ()> = Result<T, Failure>;
 
-/// What should have happened, and why it has not.
+/// A fatal error, along with the property that it violates.
 struct Failure(&'static str, Error);
 
 trait OrFails<T> {
@@ -66,7 +68,7 @@ impl<T, E: Into<Error>> OrFails<T> for Result<T, E> {
     }
 }
 
-/// A store that runs.
+/// A running store process.
 pub(super) struct StoreProcess {
     pub(super) store_id: StoreId,
     pub(super) store: Store<Answer>,
@@ -74,34 +76,36 @@ pub(super) struct StoreProcess {
     pub(super) log: RaftLog,
     log_writer: RaftLogWriter,
     snapshots: Snapshots,
-    /// Given to the applier and not begun.
+    /// Tasks queued for the applier.
     tasks: VecDeque<Task>,
     applies: bool,
-    /// The applier does nothing before.
+    /// The applier is stalled until this time.
     pub(super) applier_stalled_until: Time,
     syncs_log: bool,
-    /// The log has to be synced again after the sync that is under way.
+    /// Whether another log fsync is needed after the one in flight.
     syncs_log_again: bool,
-    /// What readers on other threads know.
+    /// The region state that is published to reader threads.
     views: Arc<Views>,
     clock: Arc<SimClock>,
-    /// What the clock shows, in microseconds.
+    /// The current reading of `clock`, in microseconds.
     shown: u64,
     tick_times: TickTimes,
     missed_ticks: u64,
-    /// It reads its mail: what comes of it is done later, for all of it at once.
+    /// Whether the store is collecting a batch of inputs. Their outputs are processed together
+    /// later.
     reads_mail: bool,
-    /// Snapshots that are being sent.
+    /// The number of snapshots being sent.
     sends: usize,
     pub(super) registration: Registration,
-    /// The request path of transactions, its end at the store, and who is on the way.
+    /// The transactional request path. `driver` connects it to the store, and `futures` holds its
+    /// in-flight requests.
     pub(super) storage: Storage,
     driver: Driver,
     futures: Tasks,
 }
 
 impl StoreProcess {
-    /// Starts a store from what its disks have.
+    /// Starts a store from the state on its disks.
     pub(super) fn open(
         store_id: StoreId,
         disks: &Disks,
@@ -123,7 +127,7 @@ impl StoreProcess {
         let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
         let snapshots = Snapshots::open(fs, &dir.join("snapshots"))?;
         let config = StoreConfig { store_id, ..options.store.clone() };
-        // As the store's threads have it.
+        // Compute the lease duration in the same way as the store's production shell.
         let lease = match config.core.read_mode {
             ReadMode::Lease { ticks, drift_percent } => {
                 Duration::from_micros(options.tick) * ticks * (100 - drift_percent) / 100
@@ -171,14 +175,14 @@ impl StoreProcess {
         })
     }
 
-    /// Something happens.
+    /// Handles an event.
     pub(super) fn handle(&mut self, event: Event, hands: &mut Hands<'_>) {
         self.set_clock(hands);
         let done = self.happen(event, hands);
         ends_after(done, hands);
     }
 
-    /// Something happens while it stands still, or while only the readers' threads go on.
+    /// Handles an event while the process or its core thread is frozen. A returned event is queued.
     pub(super) fn asleep(
         &mut self,
         rest: Rest,
@@ -199,14 +203,15 @@ impl StoreProcess {
         }
     }
 
-    /// It goes on: the ticks that it owes come first, as the Raft core demands of its owner.
+    /// Resumes the process. Missed ticks are delivered before any other input, as the Raft core
+    /// requires.
     pub(super) fn wake(&mut self, hands: &mut Hands<'_>) {
         self.set_clock(hands);
         let done = (0..std::mem::take(&mut self.missed_ticks)).try_for_each(|_| self.tick(hands));
         ends_after(done, hands);
     }
 
-    /// Lets the process's clock show what the machine's does.
+    /// Synchronises the process's clock with the machine's.
     fn set_clock(&mut self, hands: &Hands<'_>) {
         let now = hands.monotonic();
         self.clock.advance(Duration::from_micros(now.saturating_sub(self.shown)));
@@ -237,14 +242,14 @@ impl StoreProcess {
             Event::Store(input) => self.input(*input, hands),
             Event::LogSync(done) => self.log_is_synced(done, hands),
             Event::EngineSync => {
-                hands.disk.engine.sync().or_fails("an engine is synced")?;
+                hands.disk.engine.sync().or_fails("engine fsync succeeds")?;
                 self.input(Input::EngineSynced, hands)
             }
             Event::Apply => self.apply(hands),
             Event::Applied(results) => self.applied(results, hands),
             Event::MakeSnapshot(region_id) => {
                 let made = self.snapshots.make(&*hands.disk.engine, region_id);
-                let descriptor = made.or_fails("a snapshot is made")?;
+                let descriptor = made.or_fails("snapshot build succeeds")?;
                 self.input(Input::SnapshotMade { region_id, descriptor }, hands)
             }
             Event::CheckSplit(job) => self.check_split(job, hands),
@@ -256,7 +261,7 @@ impl StoreProcess {
                 None => Ok(()),
             },
             Event::Request(request) => {
-                hands.line(|| format!("is asked {request:?}"));
+                hands.line(|| format!("receives {request:?}"));
                 self.input(Input::Request(*request), hands)
             }
             Event::Stays(Ok(newest)) => {
@@ -266,14 +271,14 @@ impl StoreProcess {
                 Ok(())
             }
             Event::Stays(Err(error)) => {
-                fails(hands, "a store keeps its place", &error.to_string());
+                fails(hands, "store stays registered", &error.to_string());
                 Ok(())
             }
             Event::Turn => {
                 self.reads_mail = false;
                 self.turn(hands)
             }
-            Event::LeaseRead(..) | Event::Txn(_) => unreachable!("they are readers'"),
+            Event::LeaseRead(..) | Event::Txn(_) => unreachable!("reader events are handled above"),
         }
     }
 
@@ -291,14 +296,14 @@ impl StoreProcess {
         let (port, every) = (outside.port.clone(), outside.options.record_every);
         let body = txn::record_seen(self.storage.clone(), port, every);
         self.futures.spawn(0, Box::pin(body));
-        // Clocks are not in step.
+        // Stagger the ticks of different stores.
         let first = hands.rng.range(1..=hands.outside.options.tick);
         hands.after(first, Event::Tick.into());
         self.turn(hands)
     }
 
     fn input(&mut self, input: Input<Answer>, hands: &mut Hands<'_>) -> Done {
-        self.store.step(input).or_fails("a store goes on")?;
+        self.store.step(input).or_fails("store keeps running")?;
         if self.reads_mail {
             return Ok(());
         }
@@ -313,10 +318,10 @@ impl StoreProcess {
         self.turn(hands)
     }
 
-    /// Lets a store do what its inputs have brought about.
+    /// Processes the store's pending outputs.
     fn turn(&mut self, hands: &mut Hands<'_>) -> Done {
-        let outputs = self.store.turn().or_fails("a store goes on")?;
-        // What others may know first, then what others are told.
+        let outputs = self.store.turn().or_fails("store keeps running")?;
+        // Publish state to readers before sending any messages or responses.
         for output in &outputs {
             match output {
                 Output::View(view) => {
@@ -371,7 +376,7 @@ impl StoreProcess {
                 Output::Apply(task) => self.give(task, hands),
                 Output::Install { peer_id, descriptor } => {
                     let found = self.snapshots.source(&descriptor);
-                    let source = found.or_fails("a snapshot is found")?;
+                    let source = found.or_fails("received snapshot is found")?;
                     let Descriptor { region, applied, .. } = descriptor;
                     self.give(Task::Install { peer_id, region, applied, source }, hands);
                 }
@@ -381,11 +386,11 @@ impl StoreProcess {
                 }
                 Output::ForgetSnapshot { region_id, applied } => {
                     let forgotten = self.snapshots.forget_received(region_id, applied);
-                    forgotten.or_fails("a snapshot is forgotten")?;
+                    forgotten.or_fails("snapshot cleanup succeeds")?;
                 }
                 Output::ForgetMade { region_id, applied } => {
                     let forgotten = self.snapshots.forget_made(region_id, applied);
-                    forgotten.or_fails("a snapshot is forgotten")?;
+                    forgotten.or_fails("snapshot cleanup succeeds")?;
                 }
                 Output::Reply { token, result } if FIRST_TOKEN <= token => {
                     hands.trace.note(token.0);
@@ -410,33 +415,33 @@ impl StoreProcess {
     }
 }
 
-/// A process that can't go on ends.
+/// Stops the process if the step failed.
 fn ends_after(done: Done, hands: &mut Hands<'_>) {
     if let Err(Failure(property, error)) = done {
         fails(hands, property, &error.to_string());
     }
 }
 
-/// How long the disk takes for the next thing.
+/// Samples the latency of the next disk operation, including any stall.
 fn disk_delay(hands: &mut Hands<'_>) -> Time {
     let now = hands.now();
     hands.disk.files.free_at(now) - now + hands.disk.files.latency()
 }
 
-/// How long a reader's thread takes from one step to the next.
+/// Samples the delay between two steps of a reader thread.
 fn read_delay(hands: &mut Hands<'_>) -> Time {
     let delay = exponential(hands.rng, hands.outside.options.read_delay);
     if hands.rng.chance(0.02) { delay * 20 } else { delay }
 }
 
-/// Somebody is told what became of a request.
+/// Sends a response to a client.
 fn answer(token: raftstore::store::Token, fate: Fate, hands: &mut Hands<'_>) {
     hands.trace.note(token.0);
     hands.line(|| format!("{token:?} {fate:?}"));
     hands.outside.answer(token, fate);
 }
 
-/// The request path of a store, which says who it is if nobody has said so before.
+/// Opens a store's request path. Writes the store identity first if the engine has none.
 fn open_storage(
     store_id: StoreId,
     engine: &Arc<dyn Engine>,
@@ -445,9 +450,9 @@ fn open_storage(
     options: StorageOptions,
 ) -> Storage {
     let ident = StoreIdent { cluster_id: ClusterId(1), store_id, api: ApiMode::V1 };
-    let known = identity::load(&**engine).expect("the memory engine can be read");
+    let known = identity::load(&**engine).expect("memory engine read should succeed");
     if known.is_none() {
-        identity::bootstrap(&**engine, &ident, &[]).expect("the memory engine can be written");
+        identity::bootstrap(&**engine, &ident, &[]).expect("memory engine write should succeed");
     }
-    Storage::driven(Arc::clone(engine), clock, driven, options).expect("a store has an identity")
+    Storage::driven(Arc::clone(engine), clock, driven, options).expect("store should have an identity")
 }

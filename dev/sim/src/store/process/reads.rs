@@ -1,4 +1,4 @@
-//! Readers: each on a thread of its own, which may stand still between any two steps.
+//! Simulates a store's reader threads. Each read may be delayed between any two of its steps.
 
 use engine::{Engine, Snapshot};
 use raftstore::{
@@ -16,25 +16,26 @@ use crate::{
     },
 };
 
-/// Encoded keys are as long as a multiple of this.
+/// The length of an encoded key is a multiple of this.
 const ENCODED_GROUP: usize = 9;
 
 impl StoreProcess {
-    /// A reader's thread takes its next step. What is given back is for the store itself, once it hears.
+    /// Runs the next step of a reader thread. A returned event must be handled by the store's core
+    /// thread.
     pub(super) fn reader_goes_on(&mut self, event: Event, hands: &mut Hands<'_>) -> Option<Event> {
         match event {
             Event::Txn(call) => {
-                hands.line(|| format!("is asked {call:?}"));
+                hands.line(|| format!("receives {call:?}"));
                 let port = hands.outside.port.clone();
                 let body = txn::serve(self.storage.clone(), port, *call);
                 self.futures.spawn(0, Box::pin(body));
                 None
             }
             Event::Request(request) => {
-                hands.line(|| format!("is asked {request:?}"));
+                hands.line(|| format!("receives {request:?}"));
                 let moment = self.views.moment();
                 let snapshot = hands.disk.engine.snapshot();
-                let snapshot = snapshot.expect("the memory engine has snapshots");
+                let snapshot = snapshot.expect("memory engine snapshot should succeed");
                 let delay = read_delay(hands);
                 hands.after(delay, Event::LeaseRead(request, moment, snapshot).into());
                 None
@@ -49,7 +50,8 @@ impl StoreProcess {
         }
     }
 
-    /// It looks at the lease, and reads what it has if that holds.
+    /// Serves a read from `snapshot` if the lease and the epoch are valid. Returns false if the
+    /// read must go through the store instead.
     fn read_by_lease(
         &mut self,
         request: &Request,
@@ -73,7 +75,8 @@ impl StoreProcess {
         true
     }
 
-    /// The order of every reader: the engine's snapshot first, then the region in it.
+    /// Serves a read that the store has approved. Like every reader, it takes the engine snapshot
+    /// first and then validates the region state within it.
     pub(super) fn read(
         &mut self,
         token: Token,
@@ -85,20 +88,20 @@ impl StoreProcess {
             return Ok(());
         }
         let Some(wanted) = hands.outside.wanted.get(&token) else { return Ok(()) };
-        let snapshot = hands.disk.engine.snapshot().expect("the memory engine has snapshots");
+        let snapshot = hands.disk.engine.snapshot().expect("memory engine snapshot should succeed");
         let fate = match check_read(&*snapshot, region_id, version, term) {
-            // What lies outside of the region is not this read's to see.
+            // Only return keys that belong to the region.
             Ok(region) => Fate::Read(raw(pairs(&*snapshot, &wanted.intersect(&region.range)))),
-            Err(refused) => Fate::Error(refused.or_fails("an engine can be read")?),
+            Err(refused) => Fate::Error(refused.or_fails("engine read succeeds")?),
         };
         answer(token, fate, hands);
         Ok(())
     }
 }
 
-/// The pairs that clients without transactions have written.
+/// Keeps only the pairs that non-transactional clients wrote.
 fn raw(pairs: Pairs) -> Vec<(Bytes, Bytes)> {
-    // Those of transactions have a timestamp behind the encoded key.
+    // Transactional keys have a timestamp suffix, so their length differs.
     let is_raw = |cf: Cf, key: &Bytes| cf == Cf::Default && key.len().is_multiple_of(ENCODED_GROUP);
     let raw = pairs.into_iter().filter(|(cf, key, _)| is_raw(*cf, key));
     raw.map(|(_, key, value)| (key, value)).collect()

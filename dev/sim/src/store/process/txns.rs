@@ -1,23 +1,23 @@
-//! Requests of transactions at a store: `storage` carries them out, in futures that are polled here.
+//! Polls the futures in which `storage` executes transactional requests on a store.
 //!
-//! As in a process with threads, they are not the store's own steps: they look at views and snapshots, and what they want
-//! of the store comes to it a little later.
+//! As in the multi-threaded server, these futures run outside the store's core. They read published
+//! views and engine snapshots, and their requests reach the core after a short delay.
 
 use raftstore::store::{Input, RequestKind, Token};
 
 use super::{Event, Hands, StoreProcess, read_delay};
 use crate::store::command;
 
-/// Requests of `storage` are named from here on; those of clients have smaller numbers.
+/// The first token used for requests from `storage`. Client requests use lower tokens.
 pub(in crate::store) const FIRST_TOKEN: Token = Token(1 << 48);
 
 impl StoreProcess {
-    /// Whether a future was woken.
+    /// Returns true if any future was woken.
     pub(in crate::store) fn is_woken(&self) -> bool {
         self.futures.is_woken()
     }
 
-    /// Polls what was woken. What `storage` wants of the store by that is on its way to it.
+    /// Polls the woken futures and forwards the resulting `storage` requests to the store.
     pub(in crate::store) fn poll(&mut self, hands: &mut Hands<'_>) {
         self.futures.run();
         for mut input in self.driver.inputs() {

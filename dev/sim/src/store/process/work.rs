@@ -1,4 +1,4 @@
-//! What takes its time on a machine: the sync of the log, and the applier.
+//! A store's background work: log fsyncs, log maintenance, split checks and the applier.
 
 use raft_log::Ticket;
 use raftstore::{
@@ -18,9 +18,9 @@ impl StoreProcess {
             return Ok(());
         }
         self.syncs_log = true;
-        // The disk may be done long before anybody hears of it.
+        // The data may become durable long before the completion is reported.
         let done = match hands.rng.chance(0.5) {
-            true => Some(self.log_writer.sync().or_fails("a log is synced")?),
+            true => Some(self.log_writer.sync().or_fails("log fsync succeeds")?),
             false => None,
         };
         let delay = disk_delay(hands);
@@ -31,7 +31,7 @@ impl StoreProcess {
     pub(super) fn log_is_synced(&mut self, done: Option<Ticket>, hands: &mut Hands<'_>) -> Done {
         let ticket = match done {
             Some(ticket) => ticket,
-            None => self.log_writer.sync().or_fails("a log is synced")?,
+            None => self.log_writer.sync().or_fails("log fsync succeeds")?,
         };
         self.syncs_log = false;
         if std::mem::take(&mut self.syncs_log_again) {
@@ -40,25 +40,26 @@ impl StoreProcess {
         self.input(Input::LogSynced(ticket), hands)
     }
 
-    /// A little housekeeping of the log. While a sync is under way its thread is busy.
+    /// Runs a bounded amount of log maintenance. It is skipped during an fsync, which occupies the
+    /// same thread.
     pub(super) fn maintain(&mut self, hands: &mut Hands<'_>) -> Done {
         if self.syncs_log {
             return Ok(());
         }
-        let done = self.log_writer.maintain(16 << 10).or_fails("a log is kept in order")?;
+        let done = self.log_writer.maintain(16 << 10).or_fails("log maintenance succeeds")?;
         self.input(Input::LogSynced(done.durable), hands)
     }
 
     pub(super) fn check_split(&mut self, job: SplitJob, hands: &mut Hands<'_>) -> Done {
-        // What clients without transactions write is no encoded key, and taken as it is.
+        // Keys that are not valid encoded keys are used as they are.
         let limits = &hands.outside.options.store.split;
         let found = job.run(&*hands.disk.engine, limits, KeyForm::Encoded);
-        let found = found.or_fails("a region is looked at")?;
+        let found = found.or_fails("split check succeeds")?;
         let SplitJob { region_id, epoch, .. } = job;
         self.input(Input::SplitChecked { region_id, epoch, found }, hands)
     }
 
-    // The applier.
+    // Applier.
 
     pub(super) fn give(&mut self, task: Task, hands: &mut Hands<'_>) {
         if let Task::Entries { region_id, peer_id, entries } = &task {
@@ -81,7 +82,7 @@ impl StoreProcess {
     pub(super) fn apply(&mut self, hands: &mut Hands<'_>) -> Done {
         let count = hands.rng.range(1..=self.tasks.len() as u64) as usize;
         let tasks = self.tasks.drain(..count).collect();
-        let results = self.applier.apply(tasks).or_fails("entries are applied")?;
+        let results = self.applier.apply(tasks).or_fails("apply succeeds")?;
         hands.outside.judge.applies(self.store_id, &*hands.disk.engine, &results);
         let delay = exponential(hands.rng, hands.outside.options.applied_delay);
         hands.after(delay, Event::Applied(results).into());

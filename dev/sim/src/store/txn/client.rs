@@ -1,7 +1,9 @@
-//! A client: it drives the machines of `client::txn` as the gRPC driver does, in virtual time.
+//! A transactional client that drives the state machines of `client::txn` in virtual time, as the
+//! gRPC driver does in production.
 //!
-//! What a machine wants carried out is a [`Call`], which finds regions and stores and tries again; what a call wants sent
-//! is an event. Between any two steps of a machine the client may die. What it has locked is then somebody else's to end.
+//! Each command from a state machine becomes a [`Call`], which handles routing and retries, and
+//! each RPC of a call becomes a simulated event. The client may crash between any two steps,
+//! leaving its locks for other clients to resolve.
 
 use std::{
     cell::{Cell, RefCell},
@@ -32,38 +34,38 @@ use crate::{
     world::{Time, network::exponential},
 };
 
-/// Futures that are to be polled from now on.
+/// Newly spawned futures that have not been handed to the executor yet.
 pub(super) type Nursery = Rc<RefCell<Vec<(Owner, Body)>>>;
 
-/// What came of a look at one key.
+/// The result of a stale read or follower read of one key.
 #[derive(Debug)]
 pub(super) enum Look {
-    /// Its value.
+    /// The key's value.
     Saw(Option<Bytes>),
-    /// The replica has the past only up to here.
+    /// The replica can only serve stale reads up to this safe timestamp.
     Ends(TimeStamp),
-    /// Something else was in the way.
+    /// The read failed for another reason.
     Fails,
 }
 
-/// How a client behaves.
+/// A client's timing and failure parameters.
 #[derive(Clone, Copy, Debug)]
 struct Manners {
-    /// How long a request is under way, on average.
+    /// The mean one-way network delay.
     delay: Time,
     think: Time,
-    /// How likely it is to die at a step.
+    /// The probability of crashing at each step.
     dies: f64,
-    /// How long it waits for one store, and for an operation.
+    /// The timeout for a single RPC. `timeout` applies to a whole operation.
     attempt: Duration,
     timeout: Duration,
-    /// How long its locks live.
+    /// The TTL of the client's locks.
     ttl: Duration,
-    /// Whether replicas are told up to where commits are over.
+    /// Whether replicas track a resolved timestamp, which stale reads need.
     follows_the_past: bool,
 }
 
-/// One client, from its birth to its death.
+/// One transactional client, from its start until it crashes.
 pub(super) struct Client {
     number: usize,
     port: TxnPort,
@@ -71,7 +73,7 @@ pub(super) struct Client {
     routes: RefCell<RegionCache>,
     rng: RefCell<Rng>,
     manners: Manners,
-    /// It has stopped between two steps.
+    /// Whether the client has crashed.
     is_dead: Cell<bool>,
 }
 
@@ -96,7 +98,7 @@ impl Client {
         Client { number, port, nursery, routes, rng: RefCell::new(rng), manners, is_dead }
     }
 
-    /// It does not die.
+    /// Disables crashes for this client.
     pub(super) fn immortal(mut self) -> Client {
         self.manners.dies = 0.0;
         self
@@ -106,12 +108,12 @@ impl Client {
         self.rng.borrow_mut()
     }
 
-    /// How long locks of this client live.
+    /// Returns the TTL of this client's locks.
     pub(super) fn ttl(&self) -> Duration {
         self.manners.ttl
     }
 
-    /// How long an operation may take.
+    /// Returns the timeout for an operation.
     pub(super) fn timeout(&self) -> Duration {
         self.manners.timeout
     }
@@ -124,12 +126,12 @@ impl Client {
         self.port.monotonic()
     }
 
-    /// Whether somebody can look back here.
+    /// Returns true if stale reads are enabled in this run.
     pub(super) fn follows_the_past(&self) -> bool {
         self.manners.follows_the_past
     }
 
-    /// The application does something else.
+    /// Sleeps for a random think time.
     pub(super) async fn think(&self) {
         let time = exponential(&mut self.rng(), self.manners.think) + 1;
         self.port.sleep(time).await;
@@ -139,7 +141,7 @@ impl Client {
         self.port.sleep(time).await;
     }
 
-    /// Has the safe point moved up to `wanted`, if the scheduler hears it.
+    /// Asks the scheduler to advance the safe point to `wanted`. The request may be lost.
     pub(super) async fn safe_point(&self, wanted: TimeStamp) {
         self.travel().await;
         let (reply, answer) = port::answer();
@@ -147,18 +149,18 @@ impl Client {
         answer.await;
     }
 
-    /// Lets a future go on beside this client's others.
+    /// Spawns a background task, which is dropped if this client crashes.
     pub(super) fn spawn(&self, body: impl Future<Output = ()> + 'static) {
         self.nursery.borrow_mut().push((self.number, Box::pin(body)));
     }
 
-    /// A message is on its way, to or from somebody.
+    /// Sleeps for one network hop.
     async fn travel(&self) {
         let time = exponential(&mut self.rng(), self.manners.delay) + 1;
         self.port.sleep(time).await;
     }
 
-    /// A step is done. There may be no next one.
+    /// Crashes the client at random. If it has crashed, this never returns.
     async fn live(&self) {
         if self.is_dead.get() || self.rng().chance(self.manners.dies) {
             if !self.is_dead.replace(true) {
@@ -168,7 +170,7 @@ impl Client {
         }
     }
 
-    /// A timestamp, later than all that were given out before.
+    /// Fetches a timestamp that is greater than all previously issued ones.
     pub(super) async fn timestamp(&self) -> Result<TimeStamp> {
         self.travel().await;
         let (reply, answer) = port::answer();
@@ -178,7 +180,7 @@ impl Client {
         found.ok_or_else(|| Error::SchedulerUnreachable { failures: Vec::new() })
     }
 
-    /// A timestamp; the scheduler is asked until there is one.
+    /// Fetches a timestamp, retrying until the scheduler responds.
     pub(super) async fn some_timestamp(&self) -> TimeStamp {
         loop {
             match self.timestamp().await {
@@ -188,7 +190,7 @@ impl Client {
         }
     }
 
-    /// Drives a machine to its end.
+    /// Runs a state machine to completion.
     pub(super) async fn drive<M: Machine>(self: &Rc<Client>, machine: M) -> M::Result {
         let mut machine = Insistent::new(machine, self.manners.timeout, self.seed());
         let mut input = txn::Input::Start;
@@ -209,12 +211,13 @@ impl Client {
         }
     }
 
-    /// Reads a snapshot.
+    /// Runs a snapshot read.
     pub(super) async fn read(self: &Rc<Client>, command: Command) -> Result<Vec<Pair>> {
         self.drive(txn::Read::new(command, self.manners.timeout, self.seed())).await
     }
 
-    /// Looks at a key as of a moment at any replica: in the past by what that has, else after it has asked its leader.
+    /// Reads `key` at `version` from a random replica. A stale read uses the replica's local data,
+    /// and a follower read first gets a read index from the leader.
     pub(super) async fn look(&self, key: &Bytes, version: TimeStamp, is_back: bool) -> Look {
         let question = Question::RegionOf(types::key::encode(key));
         let Some(Ok(Route::Region { region, .. })) = self.route(question).await else {
@@ -252,19 +255,19 @@ impl Client {
         }
     }
 
-    /// Carries out in the background what nobody waits for.
+    /// Runs a follow-up command in the background, if there is one.
     pub(super) fn leave(self: &Rc<Client>, then: Option<Command>) {
         if let Some(command) = then {
             let client = Rc::clone(self);
             self.spawn(async move {
                 client.live().await;
-                // If it fails, those who meet the locks do it.
+                // If this fails, other transactions resolve the locks when they encounter them.
                 let _ = client.run(command, client.manners.timeout).await;
             });
         }
     }
 
-    /// Carries out a command, wherever its keys are.
+    /// Runs a command across all regions that hold its keys.
     async fn run(self: &Rc<Client>, command: Command, timeout: Duration) -> Result<Answered> {
         let options =
             CallOptions { timeout, attempt: self.manners.attempt, ..CallOptions::default() };
@@ -277,12 +280,12 @@ impl Client {
                 let client = Rc::clone(self);
                 pieces.push(match output {
                     Output::Done(Ok(Answer::Txn(answered))) => return Ok(*answered),
-                    Output::Done(Ok(other)) => panic!("a command was answered with {other:?}"),
+                    Output::Done(Ok(other)) => panic!("unexpected response to a transactional command: {other:?}"),
                     Output::Done(Err(error)) => return Err(error),
                     Output::Send { piece, target, request: Request::Txn(command), timeout } => {
                         Box::pin(async move { client.send(piece, target, command, timeout).await })
                     }
-                    Output::Send { request, .. } => panic!("a command became {request:?}"),
+                    Output::Send { request, .. } => panic!("unexpected request for a transactional command: {request:?}"),
                     Output::Ask { piece, question, .. } => {
                         Box::pin(async move { client.ask(piece, question).await })
                     }
@@ -296,7 +299,7 @@ impl Client {
         }
     }
 
-    /// What the scheduler says, if it does.
+    /// Sends a routing query to the scheduler. Returns `None` if there is no response.
     async fn route(&self, question: Question) -> Option<RouteReply> {
         self.travel().await;
         let (reply, answer) = port::answer();
@@ -323,11 +326,11 @@ impl Client {
         let Target { store, context, .. } = target;
         let mut delay = exponential(&mut self.rng(), self.manners.delay) + 1;
         if self.rng().chance(0.01) {
-            // It arrives when it is not expected any more.
+            // Delay the request so much that it may arrive after the client has timed out.
             delay += exponential(&mut self.rng(), 2 * micros(self.manners.attempt));
         }
         if self.rng().chance(0.02) {
-            // An earlier sending of which nobody hears.
+            // Send a delayed duplicate whose response is discarded.
             let (reply, _) = port::answer();
             let (command, later) = (command.clone(), exponential(&mut self.rng(), 200_000));
             let call = TxnCall { context, command, reply, is_cancelled: false };
@@ -342,7 +345,7 @@ impl Client {
             answer
         };
         let answer = port::either(answered, self.port.sleep(micros(timeout))).await;
-        // Some answers get lost.
+        // Drop some responses.
         let answer = if self.rng().chance(0.01) { Err(()) } else { answer };
         let lost = |reason: &str| Failure::NoAnswer(reason.to_owned());
         match answer {
@@ -350,19 +353,20 @@ impl Client {
                 Input::Reply(piece, Reply::Ok(Answer::Txn(Box::new(answered))))
             }
             Ok(Some(Err(Refusal::Unheard))) => {
-                Input::Failed(piece, Failure::NotSent("nobody is there".to_owned()))
+                Input::Failed(piece, Failure::NotSent("connection refused".to_owned()))
             }
             Ok(Some(Err(Refusal::Store(error)))) => match store_error(error) {
                 Ok(error) => Input::Reply(piece, Err(error)),
                 Err(reason) => Input::Failed(piece, Failure::NoAnswer(reason)),
             },
-            Ok(None) => Input::Failed(piece, lost("the connection broke")),
-            Err(()) => Input::Failed(piece, lost("no answer in time")),
+            Ok(None) => Input::Failed(piece, lost("connection closed")),
+            Err(()) => Input::Failed(piece, lost("request timed out")),
         }
     }
 }
 
-/// A store's error as it arrives: what is not known is a broken connection.
+/// Converts a storage error to the error that a client sees. An undetermined result is returned as
+/// `Err` and treated like a broken connection.
 fn store_error(error: storage::Error) -> Result<StoreError, String> {
     match error {
         storage::Error::Region(RegionError::Undetermined { reason }) => Err(reason),
@@ -372,7 +376,7 @@ fn store_error(error: storage::Error) -> Result<StoreError, String> {
     }
 }
 
-/// What the scheduler knows of regions and stores.
+/// Serves a routing query from the scheduler's state.
 pub(super) fn route(core: &Scheduler, question: Question) -> Option<Known<Route>> {
     let region = |known: Known<Option<Arc<RegionInfo>>>| Known {
         value: known.value.map_or(Route::NoRegion, |info| Route::Region {

@@ -1,4 +1,5 @@
-//! Garbage collection, all the time: somebody moves the safe point, and every store removes what is old in its regions.
+//! Continuous MVCC garbage collection. One client advances the safe point, and each store removes
+//! obsolete versions from its regions.
 
 use std::rc::Rc;
 
@@ -9,19 +10,25 @@ use types::{KeyRange, TimeStamp, timestamp::LOGICAL_BITS};
 use super::{TxnPort, Wish, client::Client, port};
 use crate::world::Time;
 
-/// How eager it is.
+/// GC settings.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::store) struct GcOptions {
-    /// Microseconds between two safe points, and between two questions of a store for it.
+    /// The interval in microseconds at which the safe point is advanced and at which stores poll
+    /// for it.
     pub(in crate::store) every: Time,
-    /// Milliseconds for which versions are kept, and transactions may take. Longer than a client asks what came of its
-    /// commit: if the record of the commit went before, the client would be told that it was rolled back.
+    /// The GC lifetime in milliseconds, which also limits the duration of a transaction. It must
+    /// exceed the time that a client spends checking the outcome of a commit. Otherwise the commit
+    /// record could be collected first, and the client would conclude that the transaction was
+    /// rolled back.
     pub(in crate::store) life: u64,
 }
 
-/// The life of who moves the safe point. Before it does, every lock of a transaction that may be committed below it is
-/// ended: its primary's record may go afterwards, and with it what decides it. A read of everything as of the safe point
-/// does that: it waits for who commits by himself, and whom it lets past commits later.
+/// Advances the safe point periodically.
+///
+/// Before the safe point moves, all locks of transactions that may commit below it must be
+/// resolved, because GC may then remove the primary's commit record that decides their outcome. A
+/// full scan at the new safe point achieves this. It waits for transactions that are committing,
+/// and any transaction whose lock it bypasses will commit at a later timestamp.
 pub(super) async fn keep_moving(client: Rc<Client>, options: GcOptions) {
     loop {
         client.sleep(options.every).await;
@@ -40,7 +47,8 @@ pub(super) async fn keep_moving(client: Rc<Client>, options: GcOptions) {
     }
 }
 
-/// Has a store write down every so often up to where timestamps were given out, as the server's timer does.
+/// Makes a store periodically persist the latest issued timestamp, like the server's background
+/// task.
 pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, every: Time) {
     let store = storage.ident().store_id;
     loop {
@@ -48,14 +56,14 @@ pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, every
         if storage.has_transactions()
             && let Some(ts) = storage.ts_to_resolve().await
         {
-            storage.record_seen(ts).expect("the memory engine can be written");
+            storage.record_seen(ts).expect("memory engine write should succeed");
             port.wish(Wish::Recorded(store, (asked, ts)));
         }
         port.sleep(every).await;
     }
 }
 
-/// A store's part, as the server's timer has it.
+/// Runs GC on a store whenever the safe point advances, like the server's background task.
 pub(in crate::store) async fn collect(storage: Storage, port: TxnPort, options: GcOptions) {
     let mut done = TimeStamp::ZERO;
     loop {

@@ -1,5 +1,5 @@
-//! Everything that was ever committed, as the stores' replicas have applied it: garbage collection removes from the stores
-//! what reads of long ago have to be held against.
+//! Records every committed version as the replicas apply it. The checker needs its own copy,
+//! because GC removes the versions that old reads must be verified against.
 
 use std::{
     collections::BTreeMap,
@@ -11,41 +11,43 @@ use types::{Bytes, Cf, Modify, TimeStamp};
 
 use crate::checker::{Verdict, Violation};
 
-/// A version of a key.
+/// A committed version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Version {
-    /// Who wrote it.
+    /// The start timestamp of the transaction that wrote the version.
     pub(super) start_ts: TimeStamp,
     pub(super) kind: WriteKind,
-    /// The value of a put.
+    /// The value, if the version is a put.
     pub(super) value: Option<Bytes>,
 }
 
 impl Version {
-    /// Whether its value is too long for its record.
+    /// Returns true if the value is too long to be inlined in the write record, so that it is
+    /// stored in the default column family.
     pub(super) fn lies_beside(&self) -> bool {
         self.value.as_ref().is_some_and(|value| txn::SHORT_VALUE_MAX < value.len())
     }
 }
 
-/// The versions of a key, by their commit timestamps.
+/// The versions of a key, by commit timestamp.
 pub(super) type Versions = BTreeMap<TimeStamp, Version>;
 
-/// All versions of all keys.
+/// All committed versions of all keys.
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub(super) versions: BTreeMap<Bytes, Versions>,
-    /// Values that lie beside their records, by key and who wrote them.
+    /// Values from the default column family, by key and start timestamp.
     values: BTreeMap<(Bytes, TimeStamp), Bytes>,
     violation: Option<Violation>,
 }
 
-/// The history of a world, to which all its appliers add.
+/// The history of a run, shared by all appliers.
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct SharedHistory(Arc<Mutex<History>>);
 
 impl SharedHistory {
-    /// A replica applies changes. The others do as well; the first one counts.
+    /// Records the changes that a replica applies. Every replica reports the same changes, and the
+    /// first report is kept.
     pub(in crate::store) fn applies(&self, changes: &[Modify]) {
         let mut history = self.lock();
         for change in changes {
@@ -58,7 +60,7 @@ impl SharedHistory {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, History> {
-        // One thread has a world.
+        // Each run is single-threaded, so the lock is never contended.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -66,7 +68,7 @@ impl SharedHistory {
 impl History {
     fn add(&mut self, cf: Cf, at: &Bytes, value: &Bytes) -> Verdict {
         let damaged =
-            || Violation::new("transactional records can be read", format!("{cf} {at:?}"));
+            || Violation::new("MVCC records are decodable", format!("{cf} {at:?}"));
         let split = txn::layout::split_version(at);
         let (key, ts) = split
             .and_then(|(key, ts)| Some((Bytes::from(types::key::decode_exact(key)?), ts)))
@@ -87,30 +89,30 @@ impl History {
         let versions = self.versions.entry(key.clone()).or_default();
         let known = versions.entry(ts).or_insert_with(|| version.clone());
         if known.start_ts != version.start_ts || known.kind != version.kind {
-            let details = format!("{key:?} at {ts}: {known:?}, then {version:?}");
-            return Err(Violation::new("one transaction commits a key at a moment", details));
+            let details = format!("{key:?} has two versions at commit timestamp {ts}: {known:?} and {version:?}");
+            return Err(Violation::new("one version per key and commit timestamp", details));
         }
         Ok(())
     }
 
-    /// What did not hold while it was made.
+    /// Returns the first violation that was found while recording.
     pub(super) fn verdict(&self) -> Verdict {
         self.violation.clone().map_or(Ok(()), Err)
     }
 
-    /// The value that a lock is going to set.
+    /// Returns the value that `lock` writes if it commits.
     pub(super) fn value_of(&self, key: &Bytes, lock: &txn::Lock) -> Option<Bytes> {
         let beside = || self.values.get(&(key.clone(), lock.start_ts)).cloned();
         lock.short_value.clone().or_else(beside)
     }
 
-    /// What a key held at a moment.
+    /// Returns the value of `key` at `read_ts`.
     pub(super) fn at(&self, key: &Bytes, moment: TimeStamp) -> Option<&Bytes> {
         let mut before = self.versions.get(key)?.range(..=moment).rev();
         before.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
     }
 
-    /// When a transaction was committed on a key.
+    /// Returns the commit timestamp of transaction `start_ts` on `key`, if it committed there.
     pub(super) fn commit_of(&self, key: &Bytes, start_ts: TimeStamp) -> Option<TimeStamp> {
         let mut versions = self.versions.get(key)?.iter();
         versions.find(|(_, version)| version.start_ts == start_ts).map(|(commit_ts, _)| *commit_ts)

@@ -1,8 +1,10 @@
-//! Whether transactions were what they say: atomic, and each reading one moment.
+//! Checks that transactions were atomic and ran under snapshot isolation.
 //!
-//! In the end it is known what was committed and when: by what was applied, and by the locks that are still there, which
-//! are read as their primaries (or, with asynchronous commit, all keys together) decide. Against that every transaction is
-//! held: what its client was told, each of its reads at its timestamp, and that nobody wrote what it wrote in between.
+//! At the end of a run, the outcome and commit timestamp of every transaction are known from the
+//! applied writes and the remaining locks. A remaining lock is decided by its primary or, with
+//! async commit, by all of the transaction's keys. Each transaction is then checked against that
+//! history. The outcome reported to its client must be correct, each read must match the state at
+//! its timestamp, and no other transaction may have written the same keys concurrently.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,8 +25,8 @@ use crate::{
     store::judge::Pairs,
 };
 
-/// Judges all transactions. `stored` is what lies in the column families of all regions in the end, where versions may have been
-/// removed that nobody needs who reads at or above `safe_point`.
+/// Checks all transactions. `stored` is the final content of all regions. GC may have removed any
+/// versions from it that are not visible at or above `safe_point`.
 pub(super) fn judge(
     history: &SharedHistory,
     (stored, safe_point): (&Pairs, TimeStamp),
@@ -47,7 +49,7 @@ pub(super) fn judge(
     duty::judge(&history, keys)
 }
 
-/// Somebody reads everything after it is over.
+/// Appends a final read of every list and register to the recorded histories.
 fn read_all(history: &History, book: &mut Book, keys: &Keys) {
     let moment = book.moment();
     let reader = book.lists.begin(moment);
@@ -65,7 +67,7 @@ fn read_all(history: &History, book: &mut Book, keys: &Keys) {
     }
 }
 
-/// Whether the stores still have every version that somebody may read at or above the safe point.
+/// Checks that the stores still have every version that is visible at or above the safe point.
 fn nothing_is_missing(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict {
     let in_family = |cf: Cf| {
         stored.iter().filter(move |pair| pair.0 == cf).map(|(_, at, _)| at).collect::<BTreeSet<_>>()
@@ -82,22 +84,22 @@ fn nothing_is_missing(history: &History, stored: &Pairs, safe_point: TimeStamp) 
             let has_value = !version.lies_beside() || values.contains(&key.at(version.start_ts));
             if !is_there || !has_value {
                 let details = format!(
-                    "{:?} as of {commit_ts} is gone, with a safe point of {safe_point}: {version:?}",
+                    "version of {:?} committed at {commit_ts} is missing with safe point {safe_point}: {version:?}",
                     key.user()
                 );
-                return Err(Violation::new("garbage collection removes what is old", details));
+                return Err(Violation::new("GC keeps visible versions", details));
             }
         }
     }
     Ok(())
 }
 
-/// Turns locks of committed transactions into versions.
+/// Adds the remaining locks of committed transactions to the history as versions.
 fn end_locks(history: &mut History, stored: &Pairs) -> Verdict {
     let mut locks = BTreeMap::new();
     for (_, at, value) in stored.iter().filter(|(cf, ..)| *cf == Cf::Lock) {
         let damaged =
-            || Violation::new("transactional records can be read", format!("lock {at:?}"));
+            || Violation::new("MVCC records are decodable", format!("lock {at:?}"));
         let key = types::key::decode_exact(at).ok_or_else(damaged)?;
         locks.insert(Bytes::from(key), Lock::decode(value).map_err(|_| damaged())?);
     }
@@ -118,7 +120,8 @@ fn end_locks(history: &mut History, stored: &Pairs) -> Verdict {
     Ok(())
 }
 
-/// When a transaction with asynchronous commit was committed, of which all keys are prewritten.
+/// Returns the commit timestamp of an async-commit transaction, provided that all of its keys were
+/// prewritten.
 fn committed_by_all(
     history: &History,
     locks: &BTreeMap<Bytes, Lock>,
@@ -139,7 +142,7 @@ fn committed_by_all(
 
 struct Judge<'a> {
     history: &'a History,
-    /// As of when pessimistic transactions have locked keys.
+    /// The `for_update_ts` of each pessimistic lock, by start timestamp and key.
     locked: BTreeMap<(TimeStamp, &'a Bytes), TimeStamp>,
 }
 
@@ -151,12 +154,12 @@ impl<'a> Judge<'a> {
         Judge { history, locked: locks.collect() }
     }
 
-    /// Whether a transaction is what its client says.
+    /// Checks one transaction, as recorded by its client, against the history.
     fn holds(&self, record: &Record) -> Verdict {
         let Record { start_ts, known, reads, locked, writes, end } = record;
         if start_ts < known {
-            let details = format!("transaction {start_ts} began after somebody knew of {known}");
-            return Err(Violation::new("who begins after a commit sees it", details));
+            let details = format!("transaction {start_ts} started after the commit at {known} was acknowledged");
+            return Err(Violation::new("new transactions see acknowledged commits", details));
         }
         let sees = |key: &Bytes, read: &Option<Bytes>, moment: TimeStamp| {
             let held = self.history.at(key, moment);
@@ -164,9 +167,9 @@ impl<'a> Judge<'a> {
                 return Ok(());
             }
             let details = format!(
-                "transaction {start_ts} read {read:?} of {key:?} as of {moment}, when it held {held:?}"
+                "transaction {start_ts} read {read:?} from {key:?} at {moment}, but the value was {held:?}"
             );
-            Err(Violation::new("a transaction reads one moment", details))
+            Err(Violation::new("transactions read a consistent snapshot", details))
         };
         reads.iter().try_for_each(|(key, value)| sees(key, value, *start_ts))?;
         let shown = || {
@@ -177,11 +180,11 @@ impl<'a> Judge<'a> {
         let commits: Vec<Option<TimeStamp>> =
             writes.iter().map(|(key, _)| self.history.commit_of(key, *start_ts)).collect();
         let fails = |property, what: &str| {
-            let details = format!("{what}: {record:?} has commits {commits:?}");
+            let details = format!("{what}: {record:?} has commit timestamps {commits:?}");
             Err(Violation::new(property, details))
         };
         if commits.iter().any(|commit| *commit != commits[0]) {
-            return fails("a transaction is atomic", "in part");
+            return fails("transactions are atomic", "partially committed");
         }
         let found = commits.first().copied().flatten();
         if let Some(commit_ts) = found {
@@ -191,13 +194,13 @@ impl<'a> Judge<'a> {
         match (end, found) {
             _ if writes.is_empty() => Ok(()),
             (End::Committed(at), Some(found)) if *at == found => Ok(()),
-            (End::Committed(_), _) => fails("what was committed is there", "acknowledged"),
-            (End::Aborted, Some(_)) => fails("what was rolled back is not there", "rolled back"),
+            (End::Committed(_), _) => fails("acknowledged commits are durable", "acknowledged commit not found"),
+            (End::Aborted, Some(_)) => fails("aborted transactions leave no writes", "committed despite rollback"),
             (End::Aborted, None) | (End::Unknown, _) => Ok(()),
         }
     }
 
-    /// Whether nobody has written over what he had not seen.
+    /// Checks that no transaction overwrote a version that it had not seen.
     fn no_update_is_lost(&self) -> Verdict {
         for (key, versions) in &self.history.versions {
             let mut before = TimeStamp::ZERO;
@@ -206,10 +209,9 @@ impl<'a> Judge<'a> {
                 let since = self.locked.get(&(start_ts, key)).map_or(start_ts, |as_of| *as_of);
                 if since < before {
                     let details = format!(
-                        "{key:?}: committed at {commit_ts} by {start_ts}, which had seen what there was at {since}, over \
-                         what was committed at {before}"
+                        "{key:?}: transaction {start_ts} read at {since} and committed at {commit_ts}, overwriting the version committed at {before}"
                     );
-                    return Err(Violation::new("no update is lost", details));
+                    return Err(Violation::new("no lost updates", details));
                 }
                 before = *commit_ts;
             }

@@ -1,18 +1,19 @@
-//! Transactions in the simulator of stores: the client's own machines at one end, `storage`'s request path at the other.
+//! Transactions in the cluster simulation, from the client's state machines to the request path of
+//! `storage`.
 //!
-//! Both are what users run. Between them is the simulated network, and around them is virtual time: whatever is `async`
-//! is polled by the simulator (`tasks.rs`) and waits for events (`port.rs`).
+//! Both ends are production code, connected by the simulated network. The simulator polls all
+//! `async` code (`tasks.rs`), and futures only wait for simulated events (`port.rs`).
 //!
-//! | file | what |
+//! | file | purpose |
 //! |---|---|
-//! | `port.rs`, `tasks.rs` | futures in virtual time |
-//! | `server.rs` | a store's side: a command of a client becomes calls of [`storage::Storage`] |
-//! | `client.rs` | a client: drives the machines of `client::txn`, and may die between any two steps of theirs |
-//! | `session.rs` | one transaction, as an application writes it, and what it has seen |
-//! | `workload.rs` | what the applications do |
-//! | `garbage.rs` | the safe point moves, and old versions go |
-//! | `history.rs` | everything that was ever committed |
-//! | `judge.rs` | whether transactions were what they say |
+//! | `port.rs`, `tasks.rs` | Run futures in virtual time. |
+//! | `server.rs` | Translates client commands into [`storage::Storage`] calls on a store. |
+//! | `client.rs` | Drives the state machines of `client::txn`, and may crash between any two steps. |
+//! | `session.rs` | Provides the API of one transaction and records its reads and writes. |
+//! | `workload/` | Defines the workloads. |
+//! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
+//! | `history.rs` | Records every committed version. |
+//! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 
 mod client;
 mod garbage;
@@ -55,29 +56,29 @@ use crate::{
     world::{MachineId, Time, network::exponential},
 };
 
-/// The way from futures to this world.
+/// The channel through which futures request effects from the simulation.
 pub(super) type TxnPort = Port<Wish>;
 
-/// What futures ask for.
+/// An effect that a future requests from the simulation.
 #[derive(Debug)]
 pub(super) enum Wish {
-    /// That something is done later.
+    /// Runs a callback at a later time.
     Later(Later),
-    /// A timestamp of the scheduler.
+    /// Fetches a timestamp from the scheduler.
     Timestamp(Sender<TimeStamp>),
-    /// The safe point of the scheduler, moved up to this one if it is lower.
+    /// Advances the scheduler's safe point to at least the given timestamp, and returns the result.
     SafePoint(TimeStamp, Sender<TimeStamp>),
-    /// What the scheduler knows of regions and stores.
+    /// Looks up a region or store in the scheduler.
     Ask(Question, Sender<RouteReply>),
-    /// That a request reaches a store, after so long.
+    /// Delivers a request to a store after the given delay.
     Send(Time, StoreId, Box<TxnCall>),
-    /// That who waits for whom is known, and said if that is a circle.
+    /// Adds an edge to the wait-for graph, and responds only if it creates a deadlock.
     Detect(WaitFor, Sender<KeyError>),
-    /// That it is forgotten.
+    /// Removes an edge from the wait-for graph.
     Forget(WaitFor),
-    /// That it is known when a store has asked for the timestamp that it has written down last.
+    /// Records the timestamp that a store has just persisted, and when the store requested it.
     Recorded(StoreId, (Time, TimeStamp)),
-    /// That a client ends where it stands.
+    /// Crashes a client immediately.
     Die(usize),
 }
 
@@ -87,12 +88,12 @@ impl From<Later> for Wish {
     }
 }
 
-/// A request on its way.
+/// An in-flight transactional request.
 pub(super) struct TxnCall {
     pub(super) context: RequestContext,
     pub(super) command: Command,
     pub(super) reply: Sender<Result<Answered, Refusal>>,
-    /// Whether the store hears of it when the client gives up.
+    /// Whether the store cancels the request when the client abandons it.
     pub(super) is_cancelled: bool,
 }
 
@@ -103,29 +104,29 @@ impl fmt::Debug for TxnCall {
     }
 }
 
-/// Why a store has not carried out a command.
+/// The reason why a store did not execute a command.
 #[derive(Debug)]
 pub(super) enum Refusal {
-    /// Nobody is there.
+    /// The request never reached the store.
     Unheard,
-    /// The store says why.
+    /// The store returned an error.
     Store(storage::Error),
 }
 
-/// Clients with transactions, and what came of them.
+/// The transactional clients and their recorded results.
 pub(super) struct Txns {
     options: Options,
     rng: Rng,
     keys: Rc<workload::Keys>,
     nursery: Nursery,
     book: Rc<RefCell<Book>>,
-    /// Clients that were born.
+    /// The number of clients created so far.
     clients: usize,
-    /// The one that moves the safe point.
+    /// The client that advances the safe point.
     collector: usize,
     unserved: Rc<RefCell<BTreeSet<Bytes>>>,
     futures: Tasks,
-    /// Who waits for whom, as the leader of the first region knows it, and who that is.
+    /// The machine that leads the first region, and its wait-for graph.
     waits: (Option<MachineId>, Deadlocks),
     stops: bool,
 }
@@ -149,7 +150,7 @@ impl Txns {
         }
     }
 
-    /// Every client begins.
+    /// Starts all clients.
     pub(super) fn begin(&mut self, world: &mut World) {
         for _ in 0..self.options.txn_threads {
             self.bear(world);
@@ -157,7 +158,7 @@ impl Txns {
         self.employ_collector(world);
     }
 
-    /// A client moves the safe point, if somebody is to.
+    /// Starts the client that advances the safe point, if GC is enabled.
     fn employ_collector(&mut self, world: &mut World) {
         let Some(options) = self.options.gc else { return };
         let client = Rc::new(self.client(world));
@@ -166,9 +167,10 @@ impl Txns {
         self.futures.spawn(self.clients, body);
     }
 
-    /// From now on faults have an end, and every key has to be served: locked, read and let go again.
+    /// Starts the liveness check after faults have ended. Every key must be locked, read and
+    /// released again.
     pub(super) fn demand(&mut self, world: &mut World) {
-        // Who was asked before may go on, and counts no more.
+        // Tasks from an earlier check may keep running, but they update the old set.
         self.unserved = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
         for key in self.keys.all() {
             let client = Rc::new(self.client(world).immortal());
@@ -181,7 +183,7 @@ impl Txns {
         }
     }
 
-    /// Keys that were demanded and not yet served.
+    /// Returns the keys for which the liveness check has not completed yet.
     pub(super) fn unserved(&self) -> Vec<Bytes> {
         self.unserved.borrow().iter().cloned().collect()
     }
@@ -192,7 +194,7 @@ impl Txns {
         Client::new(self.clients, port, nursery, self.rng.fork(), &self.options)
     }
 
-    /// A new client, which knows nothing of earlier ones.
+    /// Starts a new workload client with an empty region cache.
     fn bear(&mut self, world: &mut World) {
         let client = Rc::new(self.client(world));
         let (keys, book) = (Rc::clone(&self.keys), Rc::clone(&self.book));
@@ -200,7 +202,7 @@ impl Txns {
         self.futures.spawn(self.clients, body);
     }
 
-    /// Nothing new is begun, and what is under way stays as it is.
+    /// Stops all clients, abandoning their in-flight transactions.
     pub(super) fn stop(&mut self) {
         self.stops = true;
         for client in 1..=self.clients {
@@ -208,7 +210,7 @@ impl Txns {
         }
     }
 
-    /// Lets futures go on until all of them wait for an event.
+    /// Polls futures and performs their effects until all of them are waiting for an event.
     pub(super) fn turn(&mut self, world: &mut World) {
         world.outside.port.set_now(world.now());
         loop {
@@ -243,7 +245,7 @@ impl Txns {
                 world.ask_any(Box::new(move |core, now| {
                     let Answer { value, after } = core.tso(now, 1).ok()?;
                     let then = move |hands: &mut Hands<'_>| {
-                        hands.line(|| format!("gives {value}"));
+                        hands.line(|| format!("issues timestamp {value}"));
                         let moment = (hands.life(), now.monotonic);
                         hands.outside.judge.hears_timestamp(value, known, moment);
                         reply.send(value);
@@ -276,7 +278,8 @@ impl Txns {
                 }
             }
             Wish::Detect(edge, reply) => {
-                // As with the server: the store that leads the first region keeps the graph, each a new one.
+                // As in the server, the store that leads the first region holds the graph, and each
+                // new leader starts with an empty one.
                 let leader = world.leader_of(&[]).map(|(machine, _)| machine);
                 if leader != self.waits.0 {
                     self.waits = (leader, Deadlocks::new());
@@ -303,7 +306,7 @@ impl Txns {
         }
     }
 
-    /// What came of transactions, in numbers.
+    /// Returns the number of committed, aborted and indeterminate transactions.
     pub(super) fn counts(&self) -> [(&'static str, u64); 3] {
         let book = self.book.borrow();
         let count = |is: fn(&End) -> bool| {
@@ -316,7 +319,7 @@ impl Txns {
         ]
     }
 
-    /// Judges everything by what lies in the stores in the end.
+    /// Checks all transactions against the final contents of the stores.
     pub(super) fn judge(&mut self, world: &World, stored: &Pairs) -> Verdict {
         let safe_point = world.outside.safe_point;
         let book = &mut *self.book.borrow_mut();

@@ -1,7 +1,8 @@
-//! What futures ask of the world: time, and answers of others.
+//! Connects futures to the simulation, providing virtual time and one-shot channels.
 //!
-//! The request path of `storage` and the simulator's clients are `async` code. They are polled by the simulator
-//! (`tasks.rs`), and whatever they wait for is an event in its queue: nothing here knows a thread or a clock.
+//! The request path of `storage` and the simulated clients are `async` code that the simulator
+//! polls (`tasks.rs`). Everything that they wait for is an event in the simulator's queue, so no
+//! real threads or clocks are involved.
 
 use std::{
     fmt,
@@ -17,14 +18,14 @@ use std::{
 
 use crate::world::Time;
 
-/// The way from futures to the world. Clones are the same way.
+/// A queue through which futures request effects from the simulation. Clones share the same queue.
 #[derive(Debug)]
 pub(in crate::store) struct Port<W>(Arc<Inner<W>>);
 
 #[derive(Debug)]
 struct Inner<W> {
     now: AtomicU64,
-    /// Whether there are wishes: who looks after every event looks here first.
+    /// Whether any effects are queued. This avoids taking the lock after every event.
     has_wishes: AtomicBool,
     wishes: Mutex<Vec<W>>,
 }
@@ -41,12 +42,12 @@ impl<W> Port<W> {
         Port(Arc::new(Inner { now, has_wishes, wishes: Mutex::default() }))
     }
 
-    /// Virtual microseconds.
+    /// Returns the virtual time in microseconds.
     pub(in crate::store) fn now(&self) -> Time {
         self.0.now.load(Ordering::Relaxed)
     }
 
-    /// The same, as a monotonic reading.
+    /// Returns the virtual time as a monotonic clock reading.
     pub(in crate::store) fn monotonic(&self) -> Duration {
         Duration::from_micros(self.now())
     }
@@ -55,13 +56,13 @@ impl<W> Port<W> {
         self.0.now.store(now, Ordering::Relaxed);
     }
 
-    /// Asks for something.
+    /// Requests an effect.
     pub(in crate::store) fn wish(&self, wish: W) {
         lock(&self.0.wishes).push(wish);
         self.0.has_wishes.store(true, Ordering::Relaxed);
     }
 
-    /// What was asked for since the last call.
+    /// Takes all effects that were requested since the last call.
     pub(in crate::store) fn take(&self) -> Vec<W> {
         match self.0.has_wishes.swap(false, Ordering::Relaxed) {
             true => std::mem::take(&mut lock(&self.0.wishes)),
@@ -71,7 +72,7 @@ impl<W> Port<W> {
 }
 
 impl<W: From<Later>> Port<W> {
-    /// Lets virtual time pass.
+    /// Sleeps for `micros` microseconds of virtual time.
     pub(in crate::store) async fn sleep(&self, micros: Time) {
         let until = self.now() + micros;
         let mut asked = false;
@@ -88,13 +89,13 @@ impl<W: From<Later>> Port<W> {
         .await;
     }
 
-    /// Does something after so long, whatever has become of the caller.
+    /// Runs a callback after `micros` microseconds, even if the caller has been dropped by then.
     pub(in crate::store) fn later(&self, micros: Time, then: Box<dyn FnOnce() + Send>) {
         self.wish(W::from(Later { at: self.now() + micros, then }));
     }
 }
 
-/// Something is to be done at a time.
+/// A callback that is scheduled for a given time.
 pub(in crate::store) struct Later {
     pub(in crate::store) at: Time,
     pub(in crate::store) then: Box<dyn FnOnce() + Send>,
@@ -106,26 +107,29 @@ impl fmt::Debug for Later {
     }
 }
 
-/// The place of one answer.
+/// The shared state of a one-shot channel.
 #[derive(Debug)]
 struct Slot<T> {
     answer: Option<T>,
     is_over: bool,
     waker: Option<Waker>,
-    /// Nobody waits for it any more, and who wants to know that.
+    /// Whether the receiver was dropped. The waker below belongs to a sender that is waiting for
+    /// this.
     is_given_up: bool,
     given_up: Option<Waker>,
 }
 
-/// The end from which the answer comes. Dropped without one, it says that there will be none.
+/// The sending half of a one-shot channel. Dropping it without sending resolves the receiver to
+/// `None`.
 #[derive(Debug)]
 pub(in crate::store) struct Sender<T>(Arc<Mutex<Slot<T>>>);
 
-/// The end at which the answer is awaited: `None` if there will be none.
+/// The receiving half of a one-shot channel. It resolves to `None` if the sender is dropped without
+/// sending.
 #[derive(Debug)]
 pub(in crate::store) struct Receiver<T>(Arc<Mutex<Slot<T>>>);
 
-/// A place for one answer.
+/// Creates a one-shot channel.
 pub(in crate::store) fn answer<T>() -> (Sender<T>, Receiver<T>) {
     let (answer, waker, given_up) = (None, None, None);
     let slot = Slot { answer, is_over: false, waker, is_given_up: false, given_up };
@@ -138,7 +142,7 @@ impl<T> Sender<T> {
         lock(&self.0).answer = Some(answer);
     }
 
-    /// Ends when nobody waits for the answer any more.
+    /// Completes when the receiver is dropped.
     pub(in crate::store) async fn given_up(&self) {
         std::future::poll_fn(|cx| {
             let mut slot = lock(&self.0);
@@ -194,7 +198,7 @@ impl<T> Future for Receiver<T> {
     }
 }
 
-/// What comes first of two; of both at once, the first.
+/// Waits for either future to complete. If both are ready, `first` wins.
 pub(in crate::store) async fn either<A, B>(
     first: impl Future<Output = A>,
     second: impl Future<Output = B>,
@@ -207,7 +211,7 @@ pub(in crate::store) async fn either<A, B>(
     .await
 }
 
-/// Removes the first of some futures that is ready, and says what it came to.
+/// Waits for any of `futures` to complete, removes it and returns its output.
 pub(in crate::store) async fn next<T>(futures: &mut Vec<Pin<Box<dyn Future<Output = T>>>>) -> T {
     std::future::poll_fn(|cx| {
         for at in 0..futures.len() {
@@ -222,6 +226,6 @@ pub(in crate::store) async fn next<T>(futures: &mut Vec<Pin<Box<dyn Future<Outpu
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // One thread has a world.
+    // Each run is single-threaded, so the lock is never contended.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! A store's side: the commands of clients become calls of [`Storage`], as the server's services make them.
+//! Translates client commands into [`Storage`] calls, like the server's gRPC services.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use types::{KeyMode, Region, RequestContext, TimeStamp};
 use super::{Refusal, TxnCall, TxnPort, Wish, port};
 use crate::world::Time;
 
-/// Where stores get timestamps from.
+/// Fetches timestamps for a store from the simulated scheduler.
 #[derive(Debug)]
 pub(in crate::store) struct StoreTimestamps(pub(in crate::store) TxnPort);
 
@@ -25,11 +25,12 @@ impl Timestamps for StoreTimestamps {
     fn timestamp(&self) -> Asking {
         let (reply, answer) = port::answer();
         self.0.wish(Wish::Timestamp(reply));
-        Box::pin(async move { answer.await.ok_or_else(|| "the scheduler is down".to_owned()) })
+        Box::pin(async move { answer.await.ok_or_else(|| "scheduler is unavailable".to_owned()) })
     }
 }
 
-/// Raw data of this simulator are nobody's business: the cluster has transactions.
+/// Always pins the key mode to transactional. The simulator's raw writes do not go through
+/// `storage`.
 #[derive(Debug)]
 pub(in crate::store) struct LatchesTxn;
 
@@ -39,8 +40,8 @@ impl KeyModeLatch for LatchesTxn {
     }
 }
 
-/// Carries out a request and answers it. If its client gives up, and the store hears of that, it ends where it waits, as a
-/// handler does whose connection has gone.
+/// Executes a request and sends the response. A cancellable request is dropped at its current await
+/// point when the client abandons it, like a handler whose connection closes.
 pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
     let TxnCall { context, command, reply, is_cancelled } = call;
     let store = Store { storage: &storage, port: &port, context: &context };
@@ -53,14 +54,15 @@ pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCa
     }
 }
 
-/// Tells a store, which has asked after the tick `since`, up to where commits are over.
+/// Supplies a store with a timestamp to advance its resolved timestamp, as requested at tick
+/// `since`.
 pub(in crate::store) async fn resolve(storage: Storage, since: u64) {
     if let Some(ts) = storage.ts_to_resolve().await {
-        storage.resolve(since, ts).expect("the memory engine can be read");
+        storage.resolve(since, ts).expect("memory engine read should succeed");
     }
 }
 
-/// A store, and what a request says about the region that it is meant for.
+/// A store's request path, along with the context of one request.
 struct Store<'a> {
     storage: &'a Storage,
     port: &'a TxnPort,
@@ -165,7 +167,8 @@ impl Waiting for Store<'_> {
     }
 }
 
-/// Ends if an edge of the graph of who waits for whom closes a circle. The edge is there until this is dropped.
+/// Adds an edge to the wait-for graph, and completes only if the edge creates a cycle. The edge is
+/// removed when the future is dropped.
 async fn deadlock(port: &TxnPort, edge: WaitFor) -> KeyError {
     struct Waits<'a>(&'a TxnPort, WaitFor);
     impl Drop for Waits<'_> {
@@ -186,7 +189,7 @@ fn micros(duration: Duration) -> Time {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX / 4)
 }
 
-/// What a request came to, in the client's words.
+/// Converts the result of a command to the client's response type.
 fn answered<T>(result: Result<T, KeyError>, answer: impl FnOnce(T) -> Answered) -> Answered {
     match result {
         Ok(found) => answer(found),

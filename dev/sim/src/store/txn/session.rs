@@ -1,4 +1,5 @@
-//! One transaction, as an application writes it, and what it has seen.
+//! An application-level API for one transaction, which records its reads, writes and outcome for
+//! the checker.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -14,51 +15,52 @@ use super::{
     port::{self, Sender},
 };
 
-/// A transaction as its client knows it.
+/// A transaction as observed by its client.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
     pub(super) start_ts: TimeStamp,
-    /// The latest commit that some client knew of before this one asked when it begins.
+    /// The highest commit timestamp that was acknowledged to any client before this transaction
+    /// requested its start timestamp.
     pub(super) known: TimeStamp,
-    /// What it has read as of its start.
+    /// The snapshot reads at the start timestamp.
     pub(super) reads: Vec<(Bytes, Option<Bytes>)>,
-    /// Keys that it has locked before it knew what to write.
+    /// The pessimistic locks that the transaction acquired.
     pub(super) locked: Vec<LockedKey>,
     pub(super) writes: Vec<(Bytes, Option<Bytes>)>,
     pub(super) end: End,
 }
 
-/// A key that a transaction has locked.
+/// A pessimistic lock held by a transaction.
 #[derive(Clone, Debug)]
 pub(super) struct LockedKey {
     pub(super) key: Bytes,
-    /// Nobody has written it after this.
+    /// The lock's `for_update_ts`. No other transaction wrote the key after it.
     pub(super) as_of: TimeStamp,
-    /// What it was shown, if it has asked.
+    /// The value that was returned with the lock, if one was requested.
     pub(super) value: Option<Option<Bytes>>,
 }
 
-/// How it ended.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum End {
-    /// Nobody knows: its client died, or was told so.
+    /// The outcome is unknown, because the client crashed or the commit was undetermined.
     #[default]
     Unknown,
-    /// For certain.
+    /// The transaction definitely committed.
     Committed(TimeStamp),
-    /// For certain.
+    /// The transaction definitely did not commit.
     Aborted,
 }
 
-/// All transactions.
+/// Records all transactions of a run.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     pub(super) records: Vec<Record>,
-    /// The latest commit that some client knows of.
+    /// The highest commit timestamp that was acknowledged to any client.
     pub(super) latest: TimeStamp,
-    /// What was read of lists, and appended to them.
+    /// The history of the list-append workload.
     pub(super) lists: append::History,
-    /// What was done to each register.
+    /// The history of each register.
     pub(super) registers: Vec<history::History>,
     last_moment: u64,
 }
@@ -68,20 +70,20 @@ impl Book {
         Book { registers: vec![history::History::default(); registers], ..Book::default() }
     }
 
-    /// A number that was never before.
+    /// Returns a unique, increasing number, used as a logical time or as a unique value.
     pub(super) fn moment(&mut self) -> u64 {
         self.last_moment += 1;
         self.last_moment
     }
 }
 
-/// A transaction under way.
+/// An open transaction.
 pub(super) struct Session {
     client: Rc<Client>,
     core: Transaction,
     book: Rc<RefCell<Book>>,
     number: usize,
-    /// Dropped, the transaction gives no more signs of life.
+    /// Dropping this stops the transaction's lock heartbeats.
     lives: Option<Sender<()>>,
 }
 
@@ -116,7 +118,7 @@ impl Session {
         note(&mut self.book.borrow_mut().records[self.number]);
     }
 
-    /// The value of a key.
+    /// Reads a key.
     pub(super) async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         let command = match self.core.get(key) {
             Lookup::Known(value) => return Ok(value),
@@ -127,7 +129,7 @@ impl Session {
         Ok(value)
     }
 
-    /// The values of keys, all at once.
+    /// Reads several keys in one batch.
     pub(super) async fn get_all(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>> {
         let (mut found, ask) = self.core.batch_get(keys);
         if let Some(command) = ask {
@@ -145,8 +147,9 @@ impl Session {
         Ok(keys.iter().map(value).collect())
     }
 
-    /// The value of a key that nobody else changes until the commit: the newest, or, if the transaction is optimistic, that
-    /// of its start.
+    /// Reads a key and ensures that no other transaction changes it before the commit. A
+    /// pessimistic transaction gets the latest value, and an optimistic one gets the value at its
+    /// start timestamp.
     pub(super) async fn get_for_update(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         if self.core.locking() == Locking::Optimistic {
             let value = self.get(key).await?;
@@ -196,7 +199,8 @@ impl Session {
         Ok(())
     }
 
-    /// Commits. `None`: there was nothing to write.
+    /// Commits the transaction and returns its commit timestamp, or `None` if it had nothing to
+    /// write.
     pub(super) async fn commit(mut self) -> Result<Option<TimeStamp>> {
         let mut plan = self.core.commit_plan();
         plan.ttl = self.client.ttl();
@@ -217,7 +221,7 @@ impl Session {
         finished.result
     }
 
-    /// Gives it up.
+    /// Rolls the transaction back.
     pub(super) fn rollback(mut self) {
         self.lives = None;
         self.note(|record| record.end = End::Aborted);

@@ -1,4 +1,5 @@
-//! Futures that the simulator polls: in the order in which they were woken, and only when an event has woken them.
+//! A deterministic executor. It only polls futures that were woken, in the order in which they were
+//! woken.
 
 use std::{
     collections::BTreeMap,
@@ -11,10 +12,10 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-/// The client that a future belongs to, and with whom it ends; 0 in a store, which has only its own.
+/// The client that owns a task. Its tasks are dropped when it crashes. Tasks on a store use 0.
 pub(in crate::store) type Owner = usize;
 
-/// The body of a task.
+/// The future that a task runs.
 pub(in crate::store) type Body = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Task {
@@ -23,7 +24,7 @@ struct Task {
     waker: Waker,
 }
 
-/// Those that were woken.
+/// The queue of woken tasks.
 #[derive(Debug, Default)]
 struct Woken {
     any: AtomicBool,
@@ -58,7 +59,7 @@ impl Woken {
     }
 }
 
-/// Futures of one process, or of all clients.
+/// The tasks of one store process, or of all clients.
 #[derive(Default)]
 pub(in crate::store) struct Tasks {
     tasks: BTreeMap<u64, Task>,
@@ -67,7 +68,7 @@ pub(in crate::store) struct Tasks {
 }
 
 impl Tasks {
-    /// Begins with the next [`run`](Tasks::run).
+    /// Adds a task. It is first polled by the next [`run`](Tasks::run).
     pub(in crate::store) fn spawn(&mut self, owner: Owner, body: Body) {
         self.last += 1;
         let bell = Bell { task: self.last, woken: Arc::clone(&self.woken) };
@@ -75,9 +76,9 @@ impl Tasks {
         self.tasks.insert(self.last, Task { owner, body, waker: Waker::from(Arc::new(bell)) });
     }
 
-    /// Nothing of an owner goes on.
+    /// Drops all tasks of `owner`.
     pub(in crate::store) fn end(&mut self, owner: Owner) {
-        // Dropped one by one: what is dropped may wake others.
+        // Drop the tasks one at a time, because dropping one may wake others.
         let gone: Vec<u64> =
             self.tasks.iter().filter(|(_, task)| task.owner == owner).map(|(id, _)| *id).collect();
         for id in gone {
@@ -85,12 +86,12 @@ impl Tasks {
         }
     }
 
-    /// Whether [`run`](Tasks::run) has something to do.
+    /// Returns true if [`run`](Tasks::run) has tasks to poll.
     pub(in crate::store) fn is_woken(&self) -> bool {
         self.woken.any.load(Ordering::Relaxed)
     }
 
-    /// Polls what was woken.
+    /// Polls each woken task once.
     pub(in crate::store) fn run(&mut self) {
         for id in self.woken.take() {
             let Some(task) = self.tasks.get_mut(&id) else { continue };

@@ -1,6 +1,8 @@
-//! One disk for both kinds: a log in our spelling, which theirs reads through the translation.
+//! Log storage for both implementations. It uses our types, which are converted when raft-rs reads
+//! them.
 //!
-//! It is what the node reads: what is written is there at once. What is durable is a copy that its machine keeps.
+//! Writes are visible to the node immediately. The machine keeps a separate copy that holds only
+//! the durable data.
 
 use std::cell::Cell;
 
@@ -9,11 +11,11 @@ use raft_rs::{Error as TheirError, StorageError as TheirStorageError, eraftpb as
 
 use super::values::{conf_to_theirs, entry_to_theirs, hard_state_to_theirs, snapshot_to_theirs};
 
-/// The disk of a node.
+/// A node's log storage.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) log: MemStorage,
-    /// How many times a snapshot is not ready yet when it is asked for.
+    /// The number of upcoming snapshot requests that fail as temporarily unavailable.
     pub(crate) late_snapshots: Cell<u32>,
 }
 

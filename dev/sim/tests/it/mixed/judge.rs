@@ -1,4 +1,4 @@
-//! What must hold, looked at after every event, and what has happened, counted.
+//! Checks the Raft safety properties after every event, and counts events for coverage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,31 +7,31 @@ use sim::hash::{fingerprint, mix};
 
 use super::node::{Kind, View, number_of};
 
-/// Where a group begins: with a snapshot, as both kinds want it.
+/// The index of the initial snapshot, which both implementations require.
 pub(crate) const BASE_INDEX: u64 = 5;
-/// The term of that.
+/// The term of the initial snapshot.
 pub(crate) const BASE_TERM: u64 = 1;
 
-/// Knows everything that was ever committed, elected, voted and acknowledged.
+/// Tracks all commits, elections, votes and acknowledgements.
 #[derive(Debug)]
 pub(crate) struct Judge {
-    /// The committed entries from `BASE_INDEX + 1` on, and the state after each.
+    /// The committed entries from `BASE_INDEX + 1` on, each with the state after applying it.
     committed: Vec<(Entry, u64)>,
-    /// The members from these indexes on.
+    /// Each configuration, keyed by the index at which it took effect.
     confs: BTreeMap<u64, ConfState>,
-    /// Who leads in a term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, (u64, Kind)>,
     votes: BTreeMap<(u64, u64), u64>,
-    /// What was proposed where: index and term, and the entry's data.
+    /// The proposer and data of each proposal, by index and term.
     proposed: BTreeMap<(u64, u64), (u64, Vec<u8>)>,
     acknowledged: BTreeSet<u64>,
     numbers: BTreeSet<u64>,
-    /// What is known to be committed, by anybody.
+    /// The highest commit index on any node.
     known: u64,
     pub(crate) seen: Seen,
 }
 
-/// What has happened how often.
+/// Counts of named events, used to check coverage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Seen(pub(crate) BTreeMap<String, u64>);
 
@@ -51,7 +51,7 @@ impl Seen {
     }
 }
 
-/// The state of an application after one more entry: a number that stands for all entries up to it.
+/// Returns the state after applying `entry`. The state is a hash of all applied entries.
 pub(crate) fn state_after(state: u64, entry: &Entry) -> u64 {
     let kind = u64::from(entry.kind == EntryKind::ConfChange);
     let words = [entry.index, entry.term, kind, fingerprint(&entry.data)];
@@ -73,10 +73,11 @@ impl Judge {
         }
     }
 
-    /// A node of this kind, after an event. Whether it leads in a term in which nobody was seen to.
+    /// Checks a node's status after an event. Returns true if the node is the first leader seen in
+    /// its term.
     pub(crate) fn look(&mut self, id: u64, kind: Kind, view: View) -> bool {
         self.known = self.known.max(view.committed);
-        assert!(view.committed <= view.last, "node {id} has what it knows to be committed");
+        assert!(view.committed <= view.last, "commit index of node {id} is beyond its last index");
         if !view.is_leader {
             return false;
         }
@@ -89,7 +90,7 @@ impl Judge {
         is_new
     }
 
-    /// A hard state became durable. Whom it gives a vote that was not durable before.
+    /// Checks a hard state that became durable. Returns the candidate if it contains a new vote.
     pub(crate) fn persisted(&mut self, id: u64, state: HardState) -> Option<u64> {
         if state.vote == 0 {
             return None;
@@ -97,26 +98,26 @@ impl Judge {
         let before = self.votes.insert((id, state.term), state.vote);
         assert!(
             before.is_none_or(|vote| vote == state.vote),
-            "node {id} votes twice in term {}",
+            "node {id} voted twice in term {}",
             state.term
         );
         before.is_none().then_some(state.vote)
     }
 
-    /// Something was proposed at node `id`, and is at this place of its log.
+    /// Records a proposal that node `id` appended at the given index and term.
     pub(crate) fn proposed(&mut self, id: u64, (index, term): (u64, u64), data: &[u8]) {
         let before = self.proposed.insert((index, term), (id, data.to_vec()));
-        assert_eq!(before, None, "two proposals of term {term} are at index {index}");
+        assert_eq!(before, None, "two proposals at index {index} in term {term}");
     }
 
-    /// A node applies an entry. Its state is `state` now.
+    /// Checks an entry that a node applied, resulting in `state`.
     pub(crate) fn applied(&mut self, id: u64, kind: Kind, entry: &Entry, state: u64) {
         let at = (entry.index - BASE_INDEX - 1) as usize;
         if let Some((first, first_state)) = self.committed.get(at) {
-            assert_eq!(entry, first, "node {id} applies what others have not");
-            assert_eq!(state, *first_state, "node {id} has another state at {}", entry.index);
+            assert_eq!(entry, first, "node {id} applied a different entry than other nodes");
+            assert_eq!(state, *first_state, "state of node {id} diverged at index {}", entry.index);
         } else {
-            assert_eq!(at, self.committed.len(), "node {id} leaves entries out");
+            assert_eq!(at, self.committed.len(), "node {id} skipped entries");
             self.committed.push((entry.clone(), state));
             self.first_applied(entry);
         }
@@ -134,11 +135,11 @@ impl Judge {
     fn first_applied(&mut self, entry: &Entry) {
         let proposal = self.proposed.get(&(entry.index, entry.term));
         if let Some((_, data)) = proposal {
-            assert_eq!(entry.data, *data, "what is at {} was not proposed there", entry.index);
+            assert_eq!(entry.data, *data, "entry at index {} differs from its proposal", entry.index);
         }
         if let Some(number) = number_of(entry) {
-            assert!(proposal.is_some(), "nobody has proposed {number}");
-            assert!(self.numbers.insert(number), "{number} is committed twice");
+            assert!(proposal.is_some(), "value {number} was committed but never proposed");
+            assert!(self.numbers.insert(number), "value {number} was committed twice");
         }
         if entry.kind == EntryKind::ConfChange && proposal.is_none() {
             let (_, kind) = self.leaders[&entry.term];
@@ -146,42 +147,43 @@ impl Judge {
         }
     }
 
-    /// The members of a node after it has applied a change at `index`.
+    /// Checks a node's configuration after it applied the conf change at `index`.
     pub(crate) fn changed(&mut self, id: u64, index: u64, conf: &ConfState) {
         let first = self.confs.entry(index).or_insert_with(|| conf.clone());
-        assert_eq!(first, conf, "node {id} has other members from {index} on");
+        assert_eq!(first, conf, "configuration of node {id} diverged at index {index}");
     }
 
-    /// A node has a snapshot in place of its log.
+    /// Checks a snapshot that a node restored.
     pub(crate) fn restored(&self, id: u64, meta: &SnapshotMeta, state: u64) {
         let at = meta.index - BASE_INDEX - 1;
         let (entry, first_state) = &self.committed[at as usize];
-        assert_eq!(meta.term, entry.term, "node {id} gets a snapshot of another term");
-        assert_eq!(state, *first_state, "node {id} gets another state at {}", meta.index);
-        assert_eq!(&meta.conf, self.conf_at(meta.index), "node {id} gets other members");
+        assert_eq!(meta.term, entry.term, "node {id} restored a snapshot with the wrong term");
+        assert_eq!(state, *first_state, "node {id} restored the wrong state at index {}", meta.index);
+        assert_eq!(&meta.conf, self.conf_at(meta.index), "node {id} restored the wrong configuration");
     }
 
-    /// The members as of an index.
+    /// Returns the configuration in effect at `index`.
     pub(crate) fn conf_at(&self, index: u64) -> &ConfState {
-        let (_, conf) = self.confs.range(..=index).next_back().expect("a group has members");
+        let (_, conf) = self.confs.range(..=index).next_back().expect("a configuration should exist at every index");
         conf
     }
 
-    /// What a read that begins now must show.
+    /// Returns the minimum read index for a read that starts now.
     pub(crate) fn known(&self) -> u64 {
         self.known
     }
 
-    /// Whether a proposal was acknowledged.
+    /// Returns true if the proposal at the given index and term was acknowledged.
     pub(crate) fn is_acknowledged(&self, place: (u64, u64)) -> bool {
         self.acknowledged.contains(&place.0)
             && self.committed[(place.0 - BASE_INDEX - 1) as usize].0.term == place.1
     }
 
-    /// The end: all members have applied everything up to `index`, and their logs end there.
+    /// Checks that no entry was lost, given that all members have applied their whole log up to
+    /// `index`.
     pub(crate) fn ended(&self, index: u64) {
         let last = self.acknowledged.last().copied().unwrap_or(0);
-        assert!(last <= index, "what was acknowledged at {last} is lost: the log ends at {index}");
-        assert_eq!(index, BASE_INDEX + self.committed.len() as u64, "something is lost");
+        assert!(last <= index, "acknowledged entry {last} was lost: the log ends at index {index}");
+        assert_eq!(index, BASE_INDEX + self.committed.len() as u64, "final log should contain every committed entry");
     }
 }

@@ -1,4 +1,5 @@
-//! A machine: a node, what is durable of its log, and an application, which is durable at once.
+//! A simulated machine with a Raft node, the durable copy of its log, and a state machine whose
+//! updates are durable immediately.
 
 use std::collections::VecDeque;
 
@@ -11,34 +12,34 @@ use super::{
     values::{bytes_to_number, number_to_bytes},
 };
 
-/// A machine, up or down.
+/// A machine, which may be running or stopped.
 pub(crate) struct Machine {
     pub(crate) id: u64,
     pub(crate) kind: Kind,
     settings: Settings,
     pub(crate) node: Option<AnyNode>,
-    /// How often it was started: what was ordered before is not for it.
+    /// Incremented on every start and stop, to invalidate events that were scheduled earlier.
     pub(crate) incarnation: u64,
     durable: MemStorage,
-    /// What the application has: everything up to an entry, the members as of there, and the state.
+    /// The applied index. `conf` and `state` hold the configuration and state at that index.
     pub(crate) applied: u64,
     pub(crate) conf: ConfState,
     pub(crate) state: u64,
     pub(crate) writes: VecDeque<Write>,
     pub(crate) to_apply: VecDeque<Entry>,
-    /// Who has sent the last snapshot.
+    /// The implementation that sent the latest snapshot.
     pub(crate) snapshot_from: Option<Kind>,
-    /// The kind and the term of the leader that has asked it to campaign.
+    /// The implementation and term of the leader that last sent `TimeoutNow` to this node.
     pub(crate) asked_by: Option<(Kind, u64)>,
 }
 
-/// A write that is not durable yet.
+/// A write that is not yet durable.
 pub(crate) struct Write {
     pub(crate) due: u64,
     work: Work,
 }
 
-/// What has happened to a machine by a write that is durable now.
+/// The effects of a write that has become durable.
 pub(crate) struct Synced {
     pub(crate) hard_state: Option<HardState>,
     pub(crate) restored: Option<SnapshotMeta>,
@@ -46,7 +47,8 @@ pub(crate) struct Synced {
 }
 
 impl Machine {
-    /// A machine of a group's first members, or one that knows nobody, if `conf` is empty.
+    /// Creates a machine for an initial member of the group, or an uninitialised one if `conf` is
+    /// empty.
     pub(crate) fn new(id: u64, kind: Kind, settings: Settings, conf: &ConfState) -> Machine {
         let mut durable = MemStorage::default();
         let mut applied = 0;
@@ -54,7 +56,7 @@ impl Machine {
             applied = BASE_INDEX;
             let meta = SnapshotMeta { index: BASE_INDEX, term: BASE_TERM, conf: conf.clone() };
             let snapshot = Snapshot { meta, data: number_to_bytes(0) };
-            durable.apply_snapshot(snapshot).expect("the disk is empty");
+            durable.apply_snapshot(snapshot).expect("empty storage should accept a snapshot");
         }
         Machine {
             id,
@@ -73,9 +75,9 @@ impl Machine {
         }
     }
 
-    /// Starts the node with what is durable.
+    /// Starts the node from its durable state.
     pub(crate) fn start(&mut self, rng: Rng) {
-        assert!(self.node.is_none(), "a machine has one node");
+        assert!(self.node.is_none(), "node is already running");
         self.incarnation += 1;
         let mut log = self.durable.clone();
         log.set_conf_state(self.conf.clone());
@@ -83,7 +85,7 @@ impl Machine {
         self.keep_image();
     }
 
-    /// The node is gone, and with it what was not durable.
+    /// Crashes the node, discarding all state that is not durable.
     pub(crate) fn stop(&mut self) {
         self.node = None;
         self.incarnation += 1;
@@ -92,14 +94,14 @@ impl Machine {
         self.asked_by = None;
     }
 
-    /// Orders a write, which will be durable at `due`.
+    /// Queues a write that becomes durable at `due`.
     pub(crate) fn order_write(&mut self, due: u64, work: Work) {
         self.writes.push_back(Write { due, work });
     }
 
-    /// The oldest write is durable.
+    /// Makes the oldest pending write durable and notifies the node.
     pub(crate) fn synced(&mut self) -> Synced {
-        let Write { work, .. } = self.writes.pop_front().expect("a write was ordered");
+        let Write { work, .. } = self.writes.pop_front().expect("a write should be pending");
         work.write(&mut self.durable);
         let mut restored = None;
         if let Some(snapshot) = &work.snapshot {
@@ -114,32 +116,32 @@ impl Machine {
         Synced { hard_state: work.hard_state, restored, letters: work.letters_after_sync }
     }
 
-    /// The application has one more entry; `conf` are the members if it was a change.
+    /// Records an applied entry. `conf` is the new configuration if the entry was a conf change.
     pub(crate) fn note_applied(&mut self, entry: &Entry, state: u64, conf: Option<ConfState>) {
-        assert_eq!(entry.index, self.applied + 1, "node {} leaves no entry out", self.id);
+        assert_eq!(entry.index, self.applied + 1, "node {} should apply entries in order", self.id);
         (self.applied, self.state) = (entry.index, state);
         self.conf = conf.unwrap_or_else(|| self.conf.clone());
     }
 
-    /// The snapshot that the node hands out is that of the application as it is now.
+    /// Updates the snapshot that the node serves to the current applied state.
     pub(crate) fn keep_image(&mut self) {
         let (conf, data) = (self.conf.clone(), number_to_bytes(self.state));
         if let Some(node) = &mut self.node
             && 0 < self.applied
         {
-            // Refused if it has that one already.
+            // This fails harmlessly if the snapshot is already current.
             let _ = node.disk_mut().log.create_snapshot(self.applied, conf, data);
         }
     }
 
-    /// Forgets all applied entries but the last `keep`, if it is worth the trouble.
+    /// Compacts the log down to the last `keep` applied entries, once there are enough to remove.
     pub(crate) fn compact(&mut self, keep: u64) {
         let Some(node) = &mut self.node else { return };
         let index = self.applied.saturating_sub(keep);
         let first = raft::Storage::first_index(node.disk());
         if first + keep < index {
-            node.disk_mut().log.compact(index).expect("what is applied is in the log");
-            // The durable log may begin later, with a snapshot.
+            node.disk_mut().log.compact(index).expect("applied entries should be in the log");
+            // Ignore errors, because a snapshot may already have truncated the durable log further.
             let _ = self.durable.compact(index);
         }
     }

@@ -1,4 +1,5 @@
-//! The network: it translates what is said from one kind to the other, and loses, doubles, delays and reorders it.
+//! The simulated network. It translates messages between the implementations, and drops,
+//! duplicates, delays and reorders them.
 
 use raft::MessageBody;
 use raft_rs::eraftpb::MessageType;
@@ -10,7 +11,7 @@ use super::{
     world::{Event, World},
 };
 
-/// A letter on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Envelope {
     pub(crate) from: u64,
@@ -18,11 +19,11 @@ pub(crate) struct Envelope {
     letter: Letter,
 }
 
-/// How long a message takes when there are no faults; all take as long, so that they arrive in order.
+/// The message delay once faults have ended. It is constant, so that messages arrive in order.
 const CALM_DELAY: u64 = TICK / 20;
 
 impl World {
-    /// Translates what a node says, where that is needed, and puts it on its way.
+    /// Sends a node's messages, translating those that are addressed to the other implementation.
     pub(crate) fn send(&mut self, id: u64, letters: Vec<Letter>) {
         let term = self.view(id).map_or(0, |view| view.term);
         let mut for_theirs = Vec::new();
@@ -64,7 +65,8 @@ impl World {
         self.after(delay, Event::Arrives(envelope));
     }
 
-    /// The sender may learn of the loss. Of a snapshot theirs has to, or it waits for ever; ours asks again by itself.
+    /// Drops a message and sometimes notifies the sender. raft-rs must always be told of a lost
+    /// snapshot, or it waits forever. Our core retries by itself.
     fn lose(&mut self, envelope: &Envelope) {
         let &Envelope { from, to, .. } = envelope;
         let kind = self.machines[&from].kind;
@@ -101,7 +103,7 @@ impl World {
         if let Some(term) = asked_in {
             machine.asked_by = Some((from_kind, term));
         }
-        let node = machine.node.as_mut().expect("it is up");
+        let node = machine.node.as_mut().expect("recipient should be running");
         node.step(envelope.letter);
     }
 }
@@ -114,7 +116,7 @@ impl Envelope {
         }
     }
 
-    /// The term in which a leader asks its successor to campaign.
+    /// Returns the term of the message if it is a `TimeoutNow`.
     fn asks_to_campaign(&self) -> Option<u64> {
         match &self.letter {
             Letter::Ours(message) => {

@@ -1,4 +1,5 @@
-//! A node of either kind, behind the same verbs. What it wants done comes as [`Work`], in our spelling but for messages.
+//! A common interface for nodes of both implementations. A node's Ready is returned as [`Work`],
+//! which uses our types for everything except messages.
 
 use raft::{
     ConfChange, ConfState, Config, Entry, EntryKind, Error, HardState, MemStorage, Message, Node,
@@ -19,39 +20,40 @@ use super::{
     },
 };
 
-/// Whose implementation a node runs.
+/// The Raft implementation that a node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Ours,
     Theirs,
 }
 
-/// What the nodes of a group have in common.
+/// The settings shared by all nodes in a group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     pub(crate) pre_vote: bool,
     pub(crate) check_quorum: bool,
-    /// Bytes of entries in one append.
+    /// The maximum size of the entries in one append message, in bytes.
     pub(crate) max_message_bytes: usize,
-    /// Appends under way to one follower.
+    /// The maximum number of in-flight appends per follower.
     pub(crate) max_inflight: usize,
-    /// Of theirs: appends to one follower become one, and a commit index alone is not sent.
+    /// Enables `batch_append` and `skip_bcast_commit` in raft-rs.
     pub(crate) is_lazy: bool,
 }
 
-/// Ticks after which a follower campaigns, at least.
+/// The minimum election timeout in ticks.
 pub(crate) const ELECTION_TICKS: u32 = 10;
-/// Ticks between two heartbeats.
+/// The heartbeat interval in ticks.
 pub(crate) const HEARTBEAT_TICKS: u32 = 2;
 
-/// A message, in the spelling of who sends it or of who gets it.
+/// A message in the format of either implementation.
 #[derive(Clone, Debug)]
 pub(crate) enum Letter {
     Ours(Message),
     Theirs(pb::Message),
 }
 
-/// What a node wants done. The first part, what is to be written, is readable on its disk already.
+/// A Ready from either implementation. Its writes are already visible in the node's storage, but
+/// not yet durable.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
     pub(crate) number: u64,
@@ -62,13 +64,13 @@ pub(crate) struct Work {
     pub(crate) letters: Vec<Letter>,
     pub(crate) letters_after_sync: Vec<Letter>,
     pub(crate) committed: Vec<Entry>,
-    /// Contexts and indexes of reads that are answered.
+    /// The context and read index of each completed read.
     pub(crate) reads: Vec<(u64, u64)>,
-    /// Whether entries that were there are replaced.
+    /// Whether the new entries replace existing ones.
     pub(crate) has_replaced: bool,
 }
 
-/// What is looked at after every event.
+/// The node status that is checked after every event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct View {
     pub(crate) is_leader: bool,
@@ -78,20 +80,20 @@ pub(crate) struct View {
     pub(crate) last: u64,
 }
 
-/// A node of one of the two kinds.
+/// A node of either implementation.
 pub(crate) enum AnyNode {
     Ours(Box<Node<Disk, CoreRng>>),
     Theirs(Box<TheirNode>),
 }
 
-/// A node of theirs, whose random numbers are replaced.
+/// A raft-rs node whose random election timeout is replaced by a deterministic one.
 pub(crate) struct TheirNode {
     raw: RawNode<Disk>,
     rng: Rng,
     election_timeout: usize,
 }
 
-/// The generator of a node of ours.
+/// The random number generator for our core.
 #[derive(Debug)]
 pub(crate) struct CoreRng(Rng);
 
@@ -102,7 +104,7 @@ impl raft::Rng for CoreRng {
 }
 
 impl AnyNode {
-    /// Starts a node with what its disk has, `applied` being the last entry that its application has.
+    /// Starts a node from `log`, with entries up to `applied` already applied.
     pub(crate) fn start(
         kind: Kind,
         id: u64,
@@ -125,7 +127,7 @@ impl AnyNode {
                     ..Config::new(id)
                 };
                 let node =
-                    Node::new(config, Disk::new(log), CoreRng(rng)).expect("our node starts");
+                    Node::new(config, Disk::new(log), CoreRng(rng)).expect("our node should start");
                 AnyNode::Ours(Box::new(node))
             }
             Kind::Theirs => {
@@ -183,25 +185,26 @@ impl AnyNode {
         }
     }
 
-    /// Takes a message. All that a correct peer may send is taken, but answers to who does not know the peer any more.
+    /// Steps the node with a message. The node must accept every valid message, except for
+    /// responses from peers that it no longer knows.
     pub(crate) fn step(&mut self, letter: Letter) {
         match (self, letter) {
             (AnyNode::Ours(node), Letter::Ours(message)) => match node.step(message) {
                 Ok(()) | Err(Error::UnknownPeer { .. }) => {}
-                Err(error) => panic!("our node {} refuses a message: {error}", node.id()),
+                Err(error) => panic!("our node {} rejected a message: {error}", node.id()),
             },
             (AnyNode::Theirs(node), Letter::Theirs(message)) => {
                 match node.raw.step(message) {
                     Ok(()) | Err(raft_rs::Error::StepPeerNotFound) => {}
-                    Err(error) => panic!("their node refuses a message: {error}"),
+                    Err(error) => panic!("raft-rs node rejected a message: {error}"),
                 }
                 node.replace_timeout();
             }
-            _ => unreachable!("a letter is in the spelling of who gets it"),
+            _ => unreachable!("message should be in the recipient's format"),
         }
     }
 
-    /// Proposes a number. Where its entry is if it was taken: index and term.
+    /// Proposes a number. Returns the entry's index and term if the proposal was accepted.
     pub(crate) fn propose(&mut self, number: u64) -> Option<(u64, u64)> {
         match self {
             AnyNode::Ours(node) => node.propose(number_to_bytes(number)).ok(),
@@ -213,7 +216,7 @@ impl AnyNode {
         }
     }
 
-    /// Proposes a change of the members. Where its entry is if it was taken: index and term.
+    /// Proposes a conf change. Returns the entry's index and term if the proposal was accepted.
     pub(crate) fn propose_change(
         &mut self,
         change: &ConfChange,
@@ -228,7 +231,7 @@ impl AnyNode {
     pub(crate) fn transfer_leader(&mut self, target: u64) {
         match self {
             AnyNode::Ours(node) => {
-                // Refused if there is no leader, or the target is no voter.
+                // This is rejected if there is no leader or the target is not a voter.
                 let _ = node.transfer_leader(target);
             }
             AnyNode::Theirs(node) => node.raw.transfer_leader(target),
@@ -238,7 +241,7 @@ impl AnyNode {
     pub(crate) fn read_index(&mut self, context: u64) {
         match self {
             AnyNode::Ours(node) => {
-                // Refused if there is no leader, or it can't tell yet.
+                // This is rejected if there is no leader or the leader cannot serve reads yet.
                 let _ = node.read_index(context);
             }
             AnyNode::Theirs(node) => node.raw.read_index(number_to_bytes(context).to_vec()),
@@ -265,7 +268,7 @@ impl AnyNode {
         }
     }
 
-    /// What the node wants done, if anything. What is to be written has been.
+    /// Takes the node's Ready, if it has one, and applies its writes to the node's storage.
     pub(crate) fn work(&mut self) -> Option<Work> {
         match self {
             AnyNode::Ours(node) => {
@@ -294,7 +297,8 @@ impl AnyNode {
         }
     }
 
-    /// This work and all before it are durable. `snapshot` is the index of the snapshot in it, or 0: that is applied.
+    /// Notifies the node that Ready `number` and all earlier ones are durable. `snapshot` is the
+    /// index of the snapshot that was applied with it, or 0.
     pub(crate) fn persisted(&mut self, number: u64, snapshot: u64) {
         match self {
             AnyNode::Ours(node) => node.persisted(number),
@@ -315,7 +319,7 @@ impl AnyNode {
         }
     }
 
-    /// Makes a change of the members take effect. The members from there on.
+    /// Applies a conf change and returns the new configuration.
     pub(crate) fn apply_change(&mut self, change: &ConfChange) -> ConfState {
         match self {
             AnyNode::Ours(node) => node.apply_conf_change(change),
@@ -325,7 +329,7 @@ impl AnyNode {
 }
 
 impl Work {
-    /// After the first part is written for the node to read.
+    /// Applies the writes to `log` and records whether they replaced existing entries.
     fn written(mut self, log: &mut MemStorage) -> Work {
         let first = self.entries.first().map(|entry| entry.index);
         self.has_replaced = first.is_some_and(|first| first <= raft::Storage::last_index(log));
@@ -333,10 +337,10 @@ impl Work {
         self
     }
 
-    /// Writes the first part, in its order.
+    /// Writes the snapshot, the hard state and the entries to `log`, in that order.
     pub(crate) fn write(&self, log: &mut MemStorage) {
         if let Some(snapshot) = &self.snapshot {
-            log.apply_snapshot(snapshot.clone()).expect("a snapshot is newer than what there is");
+            log.apply_snapshot(snapshot.clone()).expect("snapshot should be newer than the log");
         }
         if let Some(hard_state) = self.hard_state {
             log.set_hard_state(hard_state);
@@ -353,7 +357,7 @@ impl TheirNode {
         applied: u64,
         rng: Rng,
     ) -> TheirNode {
-        // Theirs wants its owner to know that what is applied was committed.
+        // raft-rs requires the stored commit index to be at least the applied index.
         let hard_state = log.hard_state();
         log.set_hard_state(HardState { commit: hard_state.commit.max(applied), ..hard_state });
         let config = TheirConfig {
@@ -370,14 +374,15 @@ impl TheirNode {
             ..TheirConfig::default()
         };
         let logger = Logger::root(Discard, o!());
-        let raw = RawNode::new(&config, Disk::new(log), &logger).expect("their node starts");
+        let raw = RawNode::new(&config, Disk::new(log), &logger).expect("raft-rs node should start");
         let mut node = TheirNode { raw, rng, election_timeout: 0 };
         node.replace_timeout();
         node
     }
 
-    /// Theirs draws its election timeout from a generator of the thread, always when it begins to wait anew. It is drawn
-    /// again here whenever it begins to wait: how often that is does not depend on what was drawn there.
+    /// Overrides the randomized election timeout to keep runs deterministic. raft-rs samples it
+    /// from a thread-local generator whenever the election timer resets. This resamples it at the
+    /// same points, which do not depend on the value that raft-rs chose.
     fn replace_timeout(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let shortest = u64::from(ELECTION_TICKS);
@@ -396,7 +401,7 @@ impl TheirNode {
             None => self.raw.propose_conf_change(Vec::new(), change_to_theirs(change)).ok()?,
         }
         let raft = &self.raw.raft;
-        // A change that theirs does not want is proposed as an empty entry.
+        // raft-rs replaces a rejected conf change with an empty normal entry.
         let entry = raft.raft_log.unstable_entries().last()?;
         let is_taken = entry.entry_type != pb::EntryType::EntryNormal;
         is_taken.then_some((raft.raft_log.last_index(), raft.term))
@@ -433,15 +438,16 @@ impl TheirNode {
     }
 
     fn apply_change(&mut self, change: &ConfChange) -> ConfState {
-        // A change that makes no sense changes nothing.
+        // An invalid change leaves the configuration as it is.
         let conf = match self.raw.apply_conf_change(&change_to_theirs(change)) {
             Ok(conf) => conf_to_ours(&conf),
             Err(_) => self.conf(),
         };
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader && !conf.is_voter(raft.id) {
-            // Theirs would go on leading, and panic when it commits: its owners take the leadership from who leaves
-            // before, or stop it here. Ours leads until the others know.
+            // raft-rs would remain the leader and panic on its next commit. Its drivers must
+            // transfer leadership beforehand or step down here. Our core keeps leading until the
+            // other nodes know of the change.
             let term = raft.term;
             raft.become_follower(term, INVALID_ID);
         }
@@ -454,7 +460,7 @@ impl TheirNode {
     }
 }
 
-/// What an entry proposes: a number, or nothing.
+/// Returns the number proposed in `entry`, or `None` for a no-op or a conf change.
 pub(crate) fn number_of(entry: &Entry) -> Option<u64> {
     (entry.kind == EntryKind::Normal && !entry.data.is_empty())
         .then(|| bytes_to_number(&entry.data))

@@ -1,4 +1,4 @@
-//! Clients and operators, and the faults: what is done to a group beside its own ticks and messages.
+//! The client workload, admin operations and fault injection for a mixed group.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +11,24 @@ use super::{
     world::World,
 };
 
-/// Proposals that are made, one after the other, when the faults are over; all must be acknowledged.
+/// The number of sequential proposals that must be acknowledged after faults have ended.
 const LAST_PROPOSALS: usize = 3;
 
-/// How long somebody waits for an answer before trying again.
+/// How long to wait for an acknowledgement before proposing again.
 const PATIENCE: u64 = 20 * TICK;
 
-/// What people do when the faults are over.
+/// The progress of the liveness check that runs after faults have ended.
 #[derive(Debug, Default)]
 pub(crate) struct Rest {
     acknowledged: usize,
-    /// Where the proposal under way is, and since when.
+    /// The index and term of the pending proposal, and when it was made.
     proposal: Option<((u64, u64), u64)>,
-    /// Whose reads were answered.
+    /// The nodes that have completed a read.
     pub(crate) readers: BTreeSet<u64>,
 }
 
 impl World {
-    /// Something is done, drawn by the weights of the scenario.
+    /// Performs a random action, chosen by the scenario's weights.
     pub(crate) fn act(&mut self) {
         if self.is_calm {
             self.next_act_after(TICK);
@@ -86,7 +86,7 @@ impl World {
         (!leaders.is_empty()).then(|| self.pick(&leaders))
     }
 
-    /// Whom something befalls: the leader as often as anybody.
+    /// Picks the target of a fault. Half of the time it is a leader.
     fn somebody(&mut self) -> u64 {
         let ids = self.ids();
         match self.some_leader() {
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Somebody is asked to hand the leadership over: the leader, or a follower, which passes that on.
+    /// Requests a leader transfer, either on the leader or on a follower that forwards it.
     fn transfer(&mut self) {
         let ids = self.ids();
         let asked = match self.some_leader() {
@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    /// A leader is asked for a change that makes sense from where it is.
+    /// Proposes a random conf change that is valid in a leader's current configuration.
     fn change(&mut self, is_joint: bool) {
         let Some(leader) = self.some_leader() else { return };
         let conf = self.machines[&leader].conf.clone();
@@ -161,8 +161,9 @@ impl World {
             Transition::Auto
         };
         let change = ConfChange { transition, changes, context: bytes::Bytes::new() };
-        // A node of theirs that is the only voter leads before its own vote and the end of its log are durable. After a
-        // power cut it may lead in the same term again, with other entries.
+        // Never make a raft-rs node the only voter. It would become leader before its vote and log
+        // are durable, so after a power loss it could lead the same term again with different
+        // entries.
         let may_decide = |voters: &[u64]| match voters {
             [] => false,
             [only] => self.machines[only].kind == Kind::Ours,
@@ -187,7 +188,7 @@ impl World {
         });
     }
 
-    /// One machine, or a few, hear nobody, or nobody hears them, or both.
+    /// Partitions one or two machines from the rest, in one or both directions.
     fn cut(&mut self) {
         let ids = self.ids();
         let mut island = vec![self.somebody()];
@@ -208,8 +209,8 @@ impl World {
         }
     }
 
-    /// When the faults are over, people ask for what they have a right to: a few commits, a read at each member, and the
-    /// end of a joint state.
+    /// Drives the liveness check after faults have ended. It commits a few proposals, reads on
+    /// every member, and leaves any joint configuration.
     fn act_calmly(&mut self) {
         let now = self.now;
         if let Some((place, since)) = self.rest.proposal {
@@ -238,14 +239,14 @@ impl World {
         }
     }
 
-    /// Who leads in the latest term in which somebody does.
+    /// Returns the node that claims leadership in the highest term.
     pub(crate) fn last_leader(&self) -> Option<u64> {
         let term = |id: &u64| self.view(*id).map_or(0, |view| view.term);
         self.leaders().into_iter().max_by_key(term)
     }
 
-    /// Machines that are no members any more are taken away, as soon as all members know that. Before, somebody may
-    /// need their votes; and a change that brings them back may be under way.
+    /// Stops removed nodes once all members have applied the leader's whole log. Until then, a
+    /// member may still need their votes, or a pending change may add them back.
     fn stop_who_has_left(&mut self, leader: u64, conf: &ConfState) {
         let last = self.view(leader).map_or(0, |view| view.last);
         if !conf.members().iter().all(|id| self.machines[id].applied == last) {
@@ -258,7 +259,7 @@ impl World {
         }
     }
 
-    /// Whether the group has come to rest: it has committed what was asked for, and all are equal.
+    /// Returns true if the liveness check is complete and all members have the same state.
     pub(crate) fn is_at_rest(&self) -> bool {
         if self.rest.acknowledged < LAST_PROPOSALS {
             return false;

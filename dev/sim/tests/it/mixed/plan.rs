@@ -1,74 +1,76 @@
-//! What is to happen: scenarios, and what one seed makes of them.
+//! Test scenarios, and the parameters that each seed derives from a scenario.
 
 use runtime::Rng;
 use sim::rng::pick;
 
 use super::node::{Kind, Settings};
 
-/// One sort of thing that clients, operators and the world do.
+/// A client operation, admin operation or fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// A few proposals at a leader.
+    /// Makes a few proposals on a leader.
     Propose,
-    /// A read at any node.
+    /// Reads on a random node.
     Read,
-    /// Somebody is to lead.
+    /// Requests a leader transfer.
     Transfer,
-    /// A single step: a learner, a voter or nobody becomes something else.
+    /// Proposes a simple conf change that adds, promotes, demotes or removes one node.
     Step,
-    /// A change through a joint state.
+    /// Proposes a joint conf change.
     Joint,
-    /// A machine stops, and starts again later.
+    /// Crashes a machine and restarts it later.
     Crash,
-    /// Machines don't hear each other for a while.
+    /// Partitions the network.
     Cut,
-    /// They do again.
+    /// Heals all partitions.
     Mend,
-    /// The next snapshots of a machine are not ready when they are asked for.
+    /// Makes a machine's next snapshot requests fail as temporarily unavailable.
     LateSnapshot,
 }
 
-/// What a test is about.
+/// A test scenario. Its `name` seeds the random stream, and must match the test's name for the
+/// replay command to work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    /// How often each act is drawn, in proportion.
+    /// The actions and their relative weights.
     pub(crate) acts: &'static [(Act, u64)],
-    /// How many times each shape meets each combination of pre-vote and check of the quorum; see [`ROUND`].
+    /// How often each group shape runs with each combination of pre-vote and check-quorum. See
+    /// [`ROUND`].
     pub(crate) rounds: u64,
-    /// The longest time between two acts.
+    /// The maximum time between two actions.
     pub(crate) pause_max: u64,
-    /// The largest part of the messages that can get lost; the same for those that come twice.
+    /// The maximum message loss rate, which is also the maximum duplication rate.
     pub(crate) loss_max: f64,
-    /// Whether logs are kept short, so that who was away needs a snapshot.
+    /// Whether logs are compacted aggressively, so that lagging nodes need a snapshot.
     pub(crate) has_short_logs: bool,
-    /// What must have happened in the runs of all seeds together.
+    /// Events that must occur at least once across all seeds.
     pub(crate) must_see: &'static [&'static str],
 }
 
-/// What one seed makes of a scenario.
+/// The parameters of one run, derived from a scenario and a seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The first members, from id 1 on.
+    /// The initial members, with ids starting at 1.
     pub(crate) members: &'static [Kind],
-    /// Those who may join, from the next id on.
+    /// The nodes that may join later, with ids following those of the members.
     pub(crate) spares: &'static [Kind],
     pub(crate) settings: Settings,
-    /// The part of the messages that get lost, and that come twice.
+    /// The message loss rate. `duplicates` is the duplication rate.
     pub(crate) loss: f64,
     pub(crate) doubles: f64,
-    /// The longest time that a message takes, a write, and the application: a tick is `TICK`.
+    /// The maximum delays for a message, an fsync and an apply, where `TICK` is one tick.
     pub(crate) delay_max: u64,
     pub(crate) sync_max: u64,
     pub(crate) apply_max: u64,
-    /// Entries that stay in a log.
+    /// The number of applied entries that log compaction keeps.
     pub(crate) keep: u64,
 }
 
-/// The time between two ticks.
+/// The duration of a tick in virtual time units.
 pub(crate) const TICK: u64 = 100;
 
-/// The groups, by seed.
+/// The initial group shapes, selected by the seed.
 const SHAPES: [&[Kind]; 4] = [
     &[Kind::Ours, Kind::Ours, Kind::Theirs],
     &[Kind::Theirs, Kind::Theirs, Kind::Ours],
@@ -76,24 +78,26 @@ const SHAPES: [&[Kind]; 4] = [
     &[Kind::Theirs, Kind::Theirs, Kind::Theirs, Kind::Ours, Kind::Ours],
 ];
 
-/// One of each kind may join.
+/// One spare node of each implementation.
 const SPARES: &[Kind] = &[Kind::Ours, Kind::Theirs];
 
-/// Seeds after which every shape has had every combination of pre-vote and check of the quorum.
+/// The number of seeds needed to run every shape with every combination of pre-vote and
+/// check-quorum.
 pub(crate) const ROUND: u64 = 16;
 
 impl Scenario {
-    /// Whether the members change.
+    /// Returns true if the scenario includes conf changes.
     pub(crate) fn has_changes(&self) -> bool {
         self.acts.iter().any(|(act, _)| matches!(act, Act::Step | Act::Joint))
     }
 }
 
 impl Plan {
-    /// Ticks that a group may take to come to rest when the faults are over.
+    /// Returns the number of ticks within which the group must converge after faults have ended.
     ///
-    /// Without pre-vote who can't win still raises the term, and makes nodes of theirs wait anew with that; there may be
-    /// only one who can win. How long that takes has no bound, but is ever less likely.
+    /// Without pre-vote, a candidate that cannot win still raises the term, which resets the
+    /// election timers of raft-rs nodes. If only one node can win, the election time is unbounded,
+    /// although long delays are increasingly unlikely.
     pub(crate) fn calm_ticks_max(&self) -> u64 {
         if self.settings.pre_vote { 200 } else { 2000 }
     }

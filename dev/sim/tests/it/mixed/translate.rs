@@ -1,4 +1,5 @@
-//! The interpreter between the two kinds: messages. The table in the file above says what becomes of what.
+//! Translates messages between our core and raft-rs. The table in the parent module documents the
+//! mapping.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +15,11 @@ use super::values::{
     snapshot_to_theirs,
 };
 
-/// Translates, and remembers what the other side is to give back unchanged.
+/// Translates messages, and remembers the contexts that must be echoed back unchanged.
 ///
-/// Their contexts of reads are bytes and come back in answers to heartbeats; our rounds and ids of reads are numbers.
-/// So each context of theirs gets a number when it is first seen.
+/// Read contexts in raft-rs are byte strings that are returned in heartbeat responses, while our
+/// heartbeat rounds and read ids are numbers. Each raft-rs context is therefore assigned a number
+/// when it is first seen.
 #[derive(Debug, Default)]
 pub(crate) struct Interpreter {
     contexts: Vec<Bytes>,
@@ -25,16 +27,16 @@ pub(crate) struct Interpreter {
 }
 
 impl Interpreter {
-    /// What a node of ours says at once, to nodes of theirs.
+    /// Translates a batch of messages from one of our nodes to raft-rs.
     pub(crate) fn for_theirs(&mut self, messages: Vec<Message>) -> Vec<Theirs> {
         let mut translated: Vec<Theirs> = Vec::new();
         for message in messages {
             if let MessageBody::Committed { index, term } = message.body {
-                // Theirs says it in the refusal itself.
+                // raft-rs carries the commit index in the vote rejection itself.
                 let refusal = translated
                     .iter_mut()
                     .rfind(|earlier| earlier.to == message.to && is_refusal(earlier))
-                    .expect("what is committed is said right after a refusal");
+                    .expect("a Committed message should follow a vote rejection");
                 (refusal.commit, refusal.commit_term) = (index, term);
                 continue;
             }
@@ -56,8 +58,8 @@ impl Interpreter {
                 Theirs { index, commit, ..plain(Type::MsgAppendResponse) }
             }
             MessageBody::AppendResponse { index, commit, reject: Some(hint) } => {
-                // Who needs a snapshot has an empty log: their leader looks at the beginning of its own and finds that
-                // it is compacted, as that of every group is that began with a snapshot.
+                // A node that needs a snapshot has an empty log, so hint at index 0. The raft-rs
+                // leader finds that index compacted, because every group starts from a snapshot.
                 let hint = match hint == RejectHint::NEEDS_SNAPSHOT {
                     true => RejectHint { index: 0, term: 0 },
                     false => hint,
@@ -92,7 +94,7 @@ impl Interpreter {
             MessageBody::PreVoteResponse { granted } => {
                 Theirs { reject: !granted, ..plain(Type::MsgRequestPreVoteResponse) }
             }
-            MessageBody::Committed { .. } => unreachable!("it is part of a refusal"),
+            MessageBody::Committed { .. } => unreachable!("Committed is merged into the vote rejection"),
             MessageBody::Heartbeat { commit, round } => {
                 Theirs { commit, context: number_to_bytes(round), ..plain(Type::MsgHeartbeat) }
             }
@@ -105,28 +107,29 @@ impl Interpreter {
                 message
             }
             MessageBody::TimeoutNow => plain(Type::MsgTimeoutNow),
-            // Theirs puts the successor where the sender stands.
+            // raft-rs puts the transferee in the sender field.
             MessageBody::TransferLeader { target } => {
                 Theirs { from: target, ..plain(Type::MsgTransferLeader) }
             }
             MessageBody::ReadIndex { id } => {
                 let context: Vec<u8> = [from.to_be_bytes(), id.to_be_bytes()].concat();
                 let entry = raft_rs::eraftpb::Entry { data: context.into(), ..Default::default() };
-                // Their requests have no term, and must not have one: a follower passes them on.
+                // Read index requests in raft-rs must not have a term, because followers forward
+                // them.
                 Theirs { term: 0, entries: vec![entry].into(), ..plain(Type::MsgReadIndex) }
             }
             MessageBody::ReadIndexResponse { id, index } => {
                 let data = self.context(id);
                 let entry = raft_rs::eraftpb::Entry { data, ..Default::default() };
-                // Theirs has no word for "I can't tell": the read is never answered.
+                // raft-rs cannot reject a read, so drop the response.
                 let index = index?;
                 Theirs { index, entries: vec![entry].into(), ..plain(Type::MsgReadIndexResp) }
             }
         })
     }
 
-    /// What a node of theirs says to one of ours. `sender` and `sender_term` are those of the node that says it: not
-    /// every message has them.
+    /// Translates a raft-rs message for one of our nodes. The sender's id and term are passed in,
+    /// because not every message carries them.
     pub(crate) fn for_ours(
         &mut self,
         sender: u64,
@@ -144,7 +147,7 @@ impl Interpreter {
                 commit: message.commit,
             },
             Type::MsgAppendResponse => {
-                assert_eq!(message.request_snapshot, 0, "nobody is told to ask for a snapshot");
+                assert_eq!(message.request_snapshot, 0, "these tests never request a snapshot explicitly");
                 let hint = RejectHint { index: message.reject_hint, term: message.log_term };
                 let reject = message.reject.then_some(hint);
                 MessageBody::AppendResponse { index: message.index, commit: message.commit, reject }
@@ -168,7 +171,7 @@ impl Interpreter {
                 commit: message.commit,
                 round: self.number(&message.context),
             },
-            // Our round comes back as it was.
+            // The context is our own round number, echoed back.
             Type::MsgHeartbeatResponse => {
                 MessageBody::HeartbeatResponse { round: bytes_to_number(&message.context) }
             }
@@ -179,17 +182,18 @@ impl Interpreter {
             Type::MsgTransferLeader => MessageBody::TransferLeader { target: message.from },
             Type::MsgReadIndex => return self.read_for_ours(sender_term, message),
             Type::MsgReadIndexResp => {
-                let (_, id) = our_read(&message.entries[0].data).expect("the answer to our read");
+                let (_, id) = our_read(&message.entries[0].data).expect("response should be for one of our reads");
                 MessageBody::ReadIndexResponse { id, index: Some(message.index) }
             }
-            Type::MsgPropose => unreachable!("proposals are made where the leader is"),
+            Type::MsgPropose => unreachable!("proposals are only made on the leader"),
             Type::MsgHup
             | Type::MsgBeat
             | Type::MsgUnreachable
             | Type::MsgSnapStatus
-            | Type::MsgCheckQuorum => unreachable!("these are not sent"),
+            | Type::MsgCheckQuorum => unreachable!("local messages are never sent"),
         })];
-        // A refusal of theirs says what is committed; ours says it separately.
+        // raft-rs includes the commit index in a vote rejection. Our core sends it as a separate
+        // message.
         if is_refusal(message) && message.commit != 0 && message.commit_term != 0 {
             let (index, term) = (message.commit, message.commit_term);
             translated.push(plain(MessageBody::Committed { index, term }));
@@ -197,10 +201,11 @@ impl Interpreter {
         translated
     }
 
-    /// A request for a read, which may have been passed on: whoever wants it stands in `from`.
+    /// Translates a read index request. It may have been forwarded, in which case `from` is the
+    /// original requester.
     fn read_for_ours(&mut self, sender_term: u64, message: &Theirs) -> Vec<Message> {
         if message.from == message.to {
-            return Vec::new(); // it leads by now; ours asks itself only what it has been asked by its owner
+            return Vec::new(); // The requester is now the leader, and our core only takes its own reads from its driver.
         }
         let context = &message.entries[0].data;
         let id = match our_read(context) {
@@ -211,7 +216,7 @@ impl Interpreter {
         vec![Message { from: message.from, to: message.to, term: sender_term, body }]
     }
 
-    /// The number of a context of theirs; 0 is none.
+    /// Returns the number assigned to a raft-rs context. The empty context maps to 0.
     fn number(&mut self, context: &Bytes) -> u64 {
         if context.is_empty() {
             return 0;
@@ -225,7 +230,7 @@ impl Interpreter {
         number
     }
 
-    /// The context of theirs that has this number.
+    /// Returns the raft-rs context that was assigned `number`.
     fn context(&self, number: u64) -> Bytes {
         match number {
             0 => Bytes::new(),
@@ -234,12 +239,14 @@ impl Interpreter {
     }
 }
 
-/// What a node of theirs in `term` does not say to a sender of an older term: that there is a newer one. Ours says it.
+/// Synthesises the response that tells a stale sender about the newer `term`, where our core would
+/// send one but raft-rs does not.
 ///
-/// - To a candidate it never does. One that all must vote for can go on being ignored for as long as somebody else, who
-///   can't win, raises the term as fast as it does.
-/// - To a leader it does only with pre-vote or the check of the quorum (`answers_leaders`). A learner that has heard of a
-///   newer term would hear nothing else any more: it does not campaign, by which voters make themselves heard.
+/// - raft-rs never responds to a stale candidate. The only node that can win could then be ignored
+///   indefinitely, as long as another node that cannot win raises the term equally fast.
+/// - raft-rs only responds to a stale leader with pre-vote or check-quorum (`responds_to_leaders`).
+///   A learner with a newer term would then ignore the leader forever, because it never campaigns
+///   and so never spreads its term.
 pub(crate) fn unsaid(message: &Theirs, term: u64, answers_leaders: bool) -> Option<Theirs> {
     let (msg_type, reject) = match message.msg_type {
         Type::MsgRequestVote => (Type::MsgRequestVoteResponse, true),
@@ -252,14 +259,14 @@ pub(crate) fn unsaid(message: &Theirs, term: u64, answers_leaders: bool) -> Opti
     (message.term < term).then(|| Theirs { msg_type, from, to, term, reject, ..Theirs::default() })
 }
 
-/// Whether a message of theirs refuses a vote.
+/// Returns true if a raft-rs message rejects a vote or pre-vote.
 fn is_refusal(message: &Theirs) -> bool {
     let is_answer =
         matches!(message.msg_type, Type::MsgRequestVoteResponse | Type::MsgRequestPreVoteResponse);
     is_answer && message.reject
 }
 
-/// Who of ours reads, and its number of the attempt, if the context is that of a read of ours.
+/// Decodes the requester and the read id, if `context` belongs to a read from one of our nodes.
 fn our_read(context: &[u8]) -> Option<(u64, u64)> {
     let (from, id) = context.split_at_checked(8).filter(|(_, id)| id.len() == 8)?;
     Some((bytes_to_number(from), bytes_to_number(id)))

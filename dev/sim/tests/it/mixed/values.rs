@@ -1,6 +1,8 @@
-//! Entries, changes of the members, members and snapshots: what both kinds have, in two spellings.
+//! Converts entries, conf changes, configurations and snapshots between our types and those of
+//! raft-rs.
 //!
-//! Ours is the one that is compared. There and back again gives the same value; that is what [`tests`] holds.
+//! The checker compares values in our representation. [`tests`] verifies that the conversions
+//! round-trip.
 
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -14,8 +16,8 @@ pub(crate) fn entry_to_theirs(entry: &Entry) -> pb::Entry {
     let (entry_type, data) = match entry.kind {
         EntryKind::Normal => (pb::EntryType::EntryNormal, entry.data.clone()),
         EntryKind::ConfChange => {
-            let change = ConfChange::decode(&entry.data).expect("a change is in the log");
-            let bytes = change_to_theirs(&change).write_to_bytes().expect("a change has bytes");
+            let change = ConfChange::decode(&entry.data).expect("conf change entry should decode");
+            let bytes = change_to_theirs(&change).write_to_bytes().expect("conf change should encode");
             (pb::EntryType::EntryConfChangeV2, bytes.into())
         }
     };
@@ -27,13 +29,13 @@ pub(crate) fn entry_to_ours(entry: &pb::Entry) -> Entry {
         pb::EntryType::EntryNormal => None,
         pb::EntryType::EntryConfChangeV2 => {
             let mut change = pb::ConfChangeV2::default();
-            change.merge_from_bytes(&entry.data).expect("a change is in the log");
+            change.merge_from_bytes(&entry.data).expect("conf change entry should decode");
             Some(change_to_ours(&change))
         }
-        // The older spelling of a single step.
+        // The legacy (V1) encoding of a single change.
         pb::EntryType::EntryConfChange => {
             let mut change = pb::ConfChange::default();
-            change.merge_from_bytes(&entry.data).expect("a change is in the log");
+            change.merge_from_bytes(&entry.data).expect("conf change entry should decode");
             Some(ConfChange {
                 transition: Transition::Auto,
                 changes: vec![single_to_ours(change.change_type, change.node_id)],
@@ -50,7 +52,8 @@ pub(crate) fn entry_to_ours(entry: &pb::Entry) -> Entry {
 
 pub(crate) fn change_to_theirs(change: &ConfChange) -> pb::ConfChangeV2 {
     let transition = match change.transition {
-        // Ours leaves a joint state whatever the transition of an empty change is; theirs would enter one.
+        // Our core treats any empty change as leaving the joint configuration. raft-rs only does so
+        // with `Auto`, and would otherwise enter one.
         _ if change.changes.is_empty() => pb::ConfChangeTransition::Auto,
         Transition::Auto => pb::ConfChangeTransition::Auto,
         Transition::JointImplicit => pb::ConfChangeTransition::Implicit,
@@ -66,7 +69,7 @@ pub(crate) fn change_to_theirs(change: &ConfChange) -> pb::ConfChangeV2 {
     pb::ConfChangeV2 { transition, changes: changes.into(), context, ..Default::default() }
 }
 
-/// The older spelling, if the change is a single step.
+/// Converts a change to the legacy (V1) encoding, if it is a single simple change.
 pub(crate) fn change_to_their_first(change: &ConfChange) -> Option<pb::ConfChange> {
     match (change.transition, change.changes.as_slice()) {
         (Transition::Auto, [single]) => Some(pb::ConfChange {
@@ -124,7 +127,7 @@ pub(crate) fn conf_to_theirs(conf: &ConfState) -> pb::ConfState {
 }
 
 pub(crate) fn conf_to_ours(conf: &pb::ConfState) -> ConfState {
-    // Theirs come out of hash sets.
+    // raft-rs stores members in hash sets, so their order is arbitrary.
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();
         ids.sort_unstable();
@@ -169,13 +172,13 @@ pub(crate) fn hard_state_to_ours(state: &pb::HardState) -> HardState {
     HardState { term: state.term, vote: state.vote, commit: state.commit }
 }
 
-/// The bytes of a number: proposals, contexts and states are numbers here.
+/// Encodes a number. Proposals, read contexts and states are all numbers in these tests.
 pub(crate) fn number_to_bytes(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
 pub(crate) fn bytes_to_number(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(bytes.try_into().expect("a number has eight bytes"))
+    u64::from_be_bytes(bytes.try_into().expect("encoded number should have 8 bytes"))
 }
 
 mod tests {

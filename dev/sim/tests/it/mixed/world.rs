@@ -1,4 +1,5 @@
-//! A group of both kinds in virtual time: events in order, each performed to its end. One seed decides everything.
+//! Runs a mixed group in virtual time. Events are processed in order, each to completion, and the
+//! seed determines the entire run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,42 +23,44 @@ use super::{
     translate::Interpreter,
 };
 
-/// What is due at some time.
+/// A scheduled event.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Tick(u64),
     Arrives(Envelope),
-    /// The oldest write of a machine is durable, and its application may go on. Both are for one incarnation.
+    /// A machine's oldest write becomes durable. Like `Applies`, it holds the node id and the
+    /// incarnation that it is meant for.
     Synced(u64, u64),
     Applies(u64, u64),
-    /// A leader is told what became of what it sent to a peer.
+    /// Tells a node that a message to a peer was not delivered. `SnapshotSent` reports the status
+    /// of a snapshot.
     Unreachable(u64, u64),
     SnapshotSent(u64, u64, bool),
     Starts(u64),
     Acts,
 }
 
-/// What becomes of the trace of a run.
+/// How the trace of a run is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trace {
-    /// Nothing: it costs time.
+    /// No trace is recorded, which is fastest.
     Off,
-    /// It becomes a number.
+    /// The trace is hashed.
     Hash,
-    /// It is printed.
+    /// The trace is printed.
     Print,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) seen: Seen,
     pub(crate) trace: u64,
-    /// Ticks from the end of the faults to the end of the run.
+    /// The number of ticks between the end of the faults and convergence.
     pub(crate) calm_ticks: u64,
 }
 
-/// A group, its network and its people.
+/// A mixed Raft group with its network and workload.
 pub(crate) struct World {
     pub(crate) scenario: Scenario,
     pub(crate) plan: Plan,
@@ -68,13 +71,13 @@ pub(crate) struct World {
     pub(crate) machines: BTreeMap<u64, Machine>,
     pub(crate) interpreter: Interpreter,
     pub(crate) judge: Judge,
-    /// Directions in which nothing arrives.
+    /// The blocked links, as (from, to).
     pub(crate) cuts: BTreeSet<(u64, u64)>,
-    /// No faults any more.
+    /// Whether fault injection has ended.
     pub(crate) is_calm: bool,
-    /// Reads that were not answered: where, and what they must show.
+    /// Pending reads by context, each with its node and its minimum valid read index.
     pub(crate) reads: BTreeMap<u64, (u64, u64)>,
-    /// The last number that was proposed or was the context of a read.
+    /// The last number that was used as a proposal or a read context.
     pub(crate) numbers: u64,
     pub(crate) rest: Rest,
     trace: Trace,
@@ -119,7 +122,7 @@ impl World {
         world
     }
 
-    /// Faults for `fault_ticks`, then none: the group has to come to rest.
+    /// Injects faults for `fault_ticks`, then heals the group and runs until it converges.
     pub(crate) fn run(mut self, fault_ticks: u64) -> Outcome {
         let calm_ticks_max = self.plan.calm_ticks_max();
         while self.now < fault_ticks * TICK {
@@ -129,10 +132,10 @@ impl World {
         let calm_since = self.now;
         while !self.is_at_rest() {
             let ticks = (self.now - calm_since) / TICK;
-            assert!(ticks < calm_ticks_max, "no rest after {ticks} ticks:\n{}", self.describe());
+            assert!(ticks < calm_ticks_max, "group did not converge after {ticks} ticks:\n{}", self.describe());
             self.next();
         }
-        let leader = self.last_leader().expect("a group at rest has a leader");
+        let leader = self.last_leader().expect("converged group should have a leader");
         self.judge.ended(self.machines[&leader].applied);
         let calm_ticks = (self.now - calm_since) / TICK;
         Outcome { seen: self.judge.seen, trace: self.trace_hash, calm_ticks }
@@ -142,7 +145,7 @@ impl World {
         self.machines.keys().copied().collect()
     }
 
-    /// A number from 0 to `max`.
+    /// Returns a random number in `0..=max`.
     pub(crate) fn up_to(&mut self, max: u64) -> u64 {
         self.rng.range(0..=max)
     }
@@ -151,7 +154,7 @@ impl World {
         self.rng.chance(probability)
     }
 
-    /// One of `items`; there is one.
+    /// Picks a random element of `items`, which must not be empty.
     pub(crate) fn pick<T: Copy>(&mut self, items: &[T]) -> T {
         *pick(&mut self.rng, items)
     }
@@ -160,14 +163,14 @@ impl World {
         self.machines[&id].node.as_ref().map(|node| node.view())
     }
 
-    /// Who believes to lead.
+    /// Returns the nodes that believe they are the leader.
     pub(crate) fn leaders(&self) -> Vec<u64> {
         let leads = |id: &u64| self.view(*id).is_some_and(|view| view.is_leader);
         self.ids().into_iter().filter(leads).collect()
     }
 
     pub(crate) fn machine(&mut self, id: u64) -> &mut Machine {
-        self.machines.get_mut(&id).expect("ids are those of machines")
+        self.machines.get_mut(&id).expect("machine id should exist")
     }
 
     pub(crate) fn after(&mut self, delay: u64, event: Event) {
@@ -192,7 +195,7 @@ impl World {
     }
 
     fn next(&mut self) {
-        let ((now, _), event) = self.queue.pop_first().expect("clocks go on ticking");
+        let ((now, _), event) = self.queue.pop_first().expect("tick events should keep the queue non-empty");
         self.now = now;
         self.note(&event);
         let touched = self.perform(event);
@@ -201,7 +204,7 @@ impl World {
         }
     }
 
-    /// Makes an event happen. To whom.
+    /// Performs an event and returns the nodes that it may have affected.
     fn perform(&mut self, event: Event) -> Vec<u64> {
         match event {
             Event::Tick(id) => {
@@ -240,7 +243,7 @@ impl World {
                 vec![id]
             }
             Event::Starts(id) => {
-                // Those who are down when the faults end are started then.
+                // Once faults have ended, `heal` has already started all machines.
                 if !self.is_calm {
                     self.start(id);
                 }
@@ -253,7 +256,7 @@ impl World {
         }
     }
 
-    /// Does what a node wants done, until there is nothing.
+    /// Processes a node's Readies until there are none, then checks its status.
     fn carry_out(&mut self, id: u64) {
         while let Some(work) = self.machine(id).node.as_mut().and_then(|node| node.work()) {
             self.carry_out_work(id, work);
@@ -297,7 +300,7 @@ impl World {
         let due = machine.writes.back().map_or(0, |write| write.due).max(now + delay);
         machine.order_write(due, work);
         if due <= now || (has_snapshot && kind == Kind::Theirs) {
-            // Theirs wants nothing to happen between a snapshot and its application.
+            // raft-rs requires a snapshot to be applied before anything else happens.
             self.sync_all(id);
         } else {
             self.after(due - now, Event::Synced(id, incarnation));
@@ -343,24 +346,24 @@ impl World {
         }
         if let Some(meta) = &synced.restored {
             self.judge.restored(id, meta, state);
-            let from = from.expect("somebody has sent it");
+            let from = from.expect("snapshot should have a sender");
             self.judge.seen.note(format!("{from:?} gives a snapshot to {kind:?}"));
         }
         self.send(id, synced.letters);
     }
 
-    /// The application takes everything that was handed to it.
+    /// Applies all committed entries that are queued on a machine.
     fn apply(&mut self, id: u64) {
         let keep = self.plan.keep;
         let judge = &mut self.judge;
-        let machine = self.machines.get_mut(&id).expect("ids are those of machines");
+        let machine = self.machines.get_mut(&id).expect("machine id should exist");
         while let Some(entry) = machine.to_apply.pop_front() {
             let Some(node) = &mut machine.node else { return };
             let state = state_after(machine.state, &entry);
             judge.applied(id, machine.kind, &entry, state);
             let mut conf = None;
             if entry.kind == EntryKind::ConfChange {
-                let change = ConfChange::decode(&entry.data).expect("a change was proposed");
+                let change = ConfChange::decode(&entry.data).expect("conf change entry should decode");
                 let was_leader = node.view().is_leader;
                 let members = node.apply_change(&change);
                 if was_leader && !members.is_voter(id) {
@@ -381,8 +384,8 @@ impl World {
 
     fn answer_read(&mut self, id: u64, context: u64, index: u64) {
         let Some((reader, least)) = self.reads.remove(&context) else { return };
-        assert_eq!(reader, id, "a read is answered where it was asked");
-        assert!(least <= index, "a read at {id} shows {index}, and {least} was committed before");
+        assert_eq!(reader, id, "read should complete on the node that requested it");
+        assert!(least <= index, "stale read on node {id}: read index is {index}, but {least} was already committed");
         if self.is_calm {
             self.rest.readers.insert(id);
         }
@@ -394,7 +397,7 @@ impl World {
         }
     }
 
-    /// No faults any more: everybody is up, and everything arrives.
+    /// Ends fault injection, heals the network and starts all machines.
     fn calm(&mut self) {
         self.is_calm = true;
         self.cuts.clear();
@@ -404,7 +407,7 @@ impl World {
         }
     }
 
-    /// Stops a machine; what is not durable is lost.
+    /// Crashes a machine, discarding all state that is not durable.
     pub(crate) fn stop(&mut self, id: u64) {
         self.machine(id).stop();
         self.reads.retain(|_, (reader, _)| *reader != id);
@@ -422,7 +425,7 @@ impl World {
         }
     }
 
-    /// Where everybody stands, for whoever looks into a run that failed.
+    /// Describes the state of all nodes, for failure messages.
     pub(crate) fn describe(&self) -> String {
         let mut text = format!("{:?}\n", self.plan);
         for (id, machine) in &self.machines {

@@ -1,4 +1,4 @@
-//! Money moves between accounts, and sometimes somebody looks at all of them.
+//! The bank workload. It transfers money between accounts and occasionally reads all balances.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -15,14 +15,14 @@ use crate::{
     },
 };
 
-/// What every account has in the beginning.
+/// The initial balance of each account.
 const BALANCE: u64 = 100;
 
 fn balance(value: Option<&Bytes>) -> u64 {
     value.map_or(BALANCE, number)
 }
 
-/// Looks at all accounts, at once or one by one.
+/// Reads all accounts, either in one batch or one at a time.
 pub(super) async fn look(client: &Rc<Client>, keys: &Keys, book: &Rc<RefCell<Book>>) -> Result<()> {
     let mut txn = begin(client, book).await;
     if client.rng().chance(0.5) {
@@ -36,7 +36,7 @@ pub(super) async fn look(client: &Rc<Client>, keys: &Keys, book: &Rc<RefCell<Boo
     Ok(())
 }
 
-/// Moves money from one account to others.
+/// Transfers money from one account to up to two others.
 pub(super) async fn transfer(
     client: &Rc<Client>,
     keys: &Keys,
@@ -67,14 +67,14 @@ async fn move_money(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) 
     Ok(())
 }
 
-/// Whether all money is there in the end.
+/// Checks that the final balances add up to the initial total.
 pub(in crate::store::txn) fn judge(history: &History, keys: &Keys) -> Verdict {
     let last = |key: &Bytes| balance(history.at(key, TimeStamp::MAX));
     let total: u64 = keys.accounts.iter().map(last).sum();
     let wanted = BALANCE * keys.accounts.len() as u64;
     if total != wanted {
-        let details = format!("{total} instead of {wanted}");
-        return Err(Violation::new("no money is lost", details));
+        let details = format!("total balance is {total}, expected {wanted}");
+        return Err(Violation::new("total balance is constant", details));
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! Of two people one is to stay on duty: who leaves looks first whether the other one stays.
+//! The write skew workload. At least one of two people must stay on duty, so each checks the
+//! other's status before leaving.
 //!
-//! Both may look at the same time, see the other one, and leave. Under snapshot isolation that is nobody's fault (*write
-//! skew*). Who locks what he looks at is safe from it, whether he does so at once or at his commit.
+//! If both check concurrently, each sees the other on duty and both leave. Snapshot isolation
+//! permits this anomaly, known as *write skew*. Locking the keys that were read prevents it,
+//! whether they are locked immediately or at commit time.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -20,14 +22,14 @@ use crate::{
     },
 };
 
-/// How careful people are.
+/// How a transaction protects the keys that it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store::txn) enum Care {
-    /// They only look.
+    /// The keys are read without locks.
     None,
-    /// What they look at must not change until their commit.
+    /// The keys are checked for conflicts at commit time (optimistic locking).
     AtCommit,
-    /// They lock what they look at.
+    /// The keys are locked when they are read (pessimistic locking).
     AtOnce,
 }
 
@@ -35,7 +37,7 @@ impl Care {
     pub(super) const ALL: [Care; 3] = [Care::None, Care::AtCommit, Care::AtOnce];
 }
 
-/// Two people.
+/// The keys of two people who share a duty.
 #[derive(Debug)]
 pub(in crate::store::txn) struct Pair {
     pub(super) people: [Bytes; 2],
@@ -45,12 +47,12 @@ pub(in crate::store::txn) struct Pair {
 const ON: u64 = 1;
 const OFF: u64 = 0;
 
-/// Everybody is on duty in the beginning.
+/// Returns true if the value means on duty. Everyone starts on duty.
 fn is_on(value: Option<&Bytes>) -> bool {
     value.is_none_or(|value| number(value) == ON)
 }
 
-/// Somebody leaves, if he may, or comes back.
+/// Takes a random person off duty if the other is on duty, or puts them back on duty.
 pub(super) async fn change(
     client: &Rc<Client>,
     keys: &Keys,
@@ -86,7 +88,8 @@ async fn leave_or_return(txn: &mut Session, pair: &Pair, who: usize) -> Result<(
     txn.put(&pair.people[who], value(now, txn.start_ts())).await
 }
 
-/// Whether somebody was always on duty, where people were careful. Where they were not is counted how often nobody was.
+/// Checks that each pair with read locking always had at least one person on duty. For pairs
+/// without read locking, counts write skew instead.
 pub(in crate::store::txn) fn judge(history: &History, keys: &Keys) -> Verdict {
     for pair in &keys.pairs {
         let of = |person| history.versions.get(person).into_iter().flatten();
@@ -96,7 +99,7 @@ pub(in crate::store::txn) fn judge(history: &History, keys: &Keys) -> Verdict {
         };
         let Some(moment) = moments.into_iter().find(|moment| !is_anybody(moment)) else { continue };
         if pair.care != Care::None {
-            let details = format!("nobody of {pair:?} is on duty at {moment}");
+            let details = format!("both people in {pair:?} are off duty at {moment}");
             return Err(Violation::new("locks prevent write skew", details));
         }
         count("txn_write_skews");

@@ -1,4 +1,4 @@
-//! Lists are read and appended to, several in a transaction.
+//! The list-append workload. Each transaction reads several lists and appends to some of them.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Reads some lists, and appends to some of them.
+/// Runs one transaction that reads random lists and appends to a subset of them.
 pub(super) async fn change(
     client: &Rc<Client>,
     keys: &Keys,
@@ -55,7 +55,8 @@ async fn change_some(
     };
     for (at, number) in lists.into_iter().enumerate() {
         let key = &keys.lists[number];
-        // What is locked is newer than what is read without: who does both sees two moments.
+        // Locking reads see a newer snapshot than plain reads, so a transaction must not mix the
+        // two.
         let value = match txn.locking() {
             Locking::Optimistic => txn.get(key).await?.unwrap_or_default(),
             Locking::Pessimistic => txn.get_for_update(key).await?.unwrap_or_default(),
@@ -76,8 +77,8 @@ async fn change_some(
     Ok(())
 }
 
-/// The elements of a stored list.
+/// Decodes a stored list.
 pub(in crate::store::txn) fn elements(value: &Bytes) -> Vec<u64> {
-    let elements = value.chunks_exact(8).map(|bytes| bytes.try_into().expect("eight bytes"));
+    let elements = value.chunks_exact(8).map(|bytes| bytes.try_into().expect("chunk should have 8 bytes"));
     elements.map(u64::from_be_bytes).collect()
 }

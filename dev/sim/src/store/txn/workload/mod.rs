@@ -1,14 +1,14 @@
-//! What the applications do: one transaction after the other, of every kind.
+//! The transactional workloads. Each client repeatedly runs a transaction from a random workload.
 //!
-//! | file | what | what must hold |
+//! | file | workload | property |
 //! |---|---|---|
-//! | `bank.rs` | money moves between accounts | none is lost |
-//! | `lists.rs` | lists are read and appended to | snapshots explain what was read ([`check::append`]) |
-//! | `registers.rs` | keys are read, written and swapped one by one | linearizability ([`check::history`]) |
-//! | `watch.rs` | somebody looks at accounts, in the past or at followers | |
-//! | `duty.rs` | of two people one is to stay on duty, and each looks whether the other does | locks prevent write skew |
+//! | `bank.rs` | Transfers money between accounts. | The total balance is constant. |
+//! | `lists.rs` | Reads and appends to lists. | Snapshot isolation ([`check::append`]). |
+//! | `registers.rs` | Reads, writes and swaps single keys. | Linearizability ([`check::history`]). |
+//! | `replica_reads.rs` | Reads accounts with stale reads or follower reads. | |
+//! | `write_skew.rs` | Keeps at least one of two people on duty. | Locks prevent write skew. |
 //!
-//! All of them are replayed as well (`judge.rs`).
+//! Every transaction is also checked against the committed history (`isolation.rs`).
 
 pub(super) mod bank;
 pub(super) mod duty;
@@ -34,7 +34,7 @@ use crate::{
     store::options::Options,
 };
 
-/// The keys of users.
+/// The user keys of all workloads.
 #[derive(Debug)]
 pub(super) struct Keys {
     pub(super) accounts: Vec<Bytes>,
@@ -44,7 +44,8 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Between the keys of those without transactions, so that their regions are cut in the same places.
+    /// Picks keys that are interleaved with the non-transactional keys, so that region splits
+    /// affect both.
     pub(super) fn draw(rng: &mut Rng, options: &Options) -> Keys {
         let mut draw = |count: usize, kind: char| -> Vec<Bytes> {
             let mut names: Vec<usize> = (0..options.keys).collect();
@@ -63,7 +64,7 @@ impl Keys {
         Keys { accounts, lists, registers, pairs: pairs.collect() }
     }
 
-    /// All of them.
+    /// Returns the keys of all workloads.
     pub(super) fn all(&self) -> Vec<Bytes> {
         let people = self.pairs.iter().flat_map(|pair| &pair.people);
         let others = self.lists.iter().chain(&self.registers);
@@ -71,12 +72,12 @@ impl Keys {
     }
 }
 
-/// The life of a client.
+/// Runs a client's workload loop forever.
 pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, book: Rc<RefCell<Book>>) {
     loop {
         client.think().await;
         let kind = client.rng().range(0..11);
-        // Whatever has gone wrong: it is in the book.
+        // Errors can be ignored, because the checker uses the recorded outcomes.
         let _ = match kind {
             0 => bank::look(&client, &keys, &book).await,
             1..4 => bank::transfer(&client, &keys, &book).await,
@@ -91,7 +92,8 @@ pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, book: Rc<RefCell<Boo
     }
 }
 
-/// Has a key served, however long it takes: nobody's lock stays for ever.
+/// Locks, reads and releases `key`, retrying until it succeeds. This checks that no lock blocks the
+/// key forever.
 pub(super) async fn serve(client: &Rc<Client>, key: &Bytes, book: &Rc<RefCell<Book>>) {
     loop {
         let mut txn =
@@ -108,7 +110,7 @@ pub(super) async fn serve(client: &Rc<Client>, key: &Bytes, book: &Rc<RefCell<Bo
     }
 }
 
-/// A transaction of some kind.
+/// Begins a transaction with a random locking mode and commit mode.
 async fn begin(client: &Rc<Client>, book: &Rc<RefCell<Book>>) -> Session {
     let locking =
         *pick(&mut client.rng(), &[Locking::Optimistic, Locking::Optimistic, Locking::Pessimistic]);
@@ -121,7 +123,7 @@ async fn begin_with(client: &Rc<Client>, book: &Rc<RefCell<Book>>, locking: Lock
     Session::begin(client, book, locking, mode).await
 }
 
-/// Commits if everything before went well.
+/// Commits the transaction if `done` is `Ok`, and rolls it back otherwise.
 async fn end(txn: Session, done: Result<()>) -> Result<()> {
     match done {
         Ok(()) => txn.commit().await.map(|_| ()),
@@ -132,7 +134,7 @@ async fn end(txn: Session, done: Result<()>) -> Result<()> {
     }
 }
 
-/// So many of some keys, in any order.
+/// Picks between 1 and `max` random keys, in random order.
 fn some(client: &Client, keys: &[Bytes], most: usize) -> Vec<Bytes> {
     let mut keys = keys.to_vec();
     let rng = &mut client.rng();
@@ -141,15 +143,16 @@ fn some(client: &Client, keys: &[Bytes], most: usize) -> Vec<Bytes> {
     keys
 }
 
-/// A number as it is stored: with the transaction that wrote it, so that no two values are alike.
+/// Encodes a number along with the writer's start timestamp, so that different transactions never
+/// write the same value.
 fn value(number: u64, start_ts: TimeStamp) -> Bytes {
     let mut bytes = number.to_be_bytes().to_vec();
     bytes.extend(start_ts.0.to_be_bytes());
     bytes.into()
 }
 
-/// The number of a stored value.
+/// Decodes the number from a stored value.
 pub(super) fn number(value: &Bytes) -> u64 {
-    let (number, _) = value.split_first_chunk().expect("a stored value has a number");
+    let (number, _) = value.split_first_chunk().expect("stored value should have at least 8 bytes");
     u64::from_be_bytes(*number)
 }

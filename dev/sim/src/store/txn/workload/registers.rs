@@ -1,4 +1,4 @@
-//! Keys that are read, written and swapped one by one, each in a transaction of its own.
+//! The register workload. Each transaction reads, writes or swaps a single key.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Does something to a register.
+/// Runs one random operation on a random register.
 pub(super) async fn use_one(
     client: &Rc<Client>,
     keys: &Keys,
@@ -33,7 +33,8 @@ pub(super) async fn use_one(
             return Err(error);
         }
     };
-    // From here on it may happen, whatever becomes of the client.
+    // Record the operation before committing, because it may take effect even if the client
+    // crashes.
     let operation = book.borrow_mut().registers[register].begin(action, begun);
     let result = end(txn, Ok(())).await;
     let book = &mut *book.borrow_mut();

@@ -1,5 +1,5 @@
-//! Somebody looks at accounts and changes nothing: in the past, at any replica that has all of it; in the present, at
-//! followers after they have asked their leader.
+//! A read-only workload over the bank accounts. It uses either stale reads, which any sufficiently
+//! caught-up replica serves, or follower reads, which first get a read index from the leader.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -16,13 +16,14 @@ use crate::{
     world::network::exponential,
 };
 
-/// Who does not get on is content with what it has seen.
+/// After this many failed reads, the client stops and records the reads that it has.
 const FAILURES_MAX: u32 = 20;
 
-/// How far back they look, on average; in milliseconds. What is wrong is wrong near the present.
+/// The mean staleness of a stale read, in milliseconds. It is small, because bugs show up close to
+/// the current time.
 const PAST: u64 = 800;
 
-/// Looks at accounts as of one moment, one after the other.
+/// Reads the accounts one at a time at a single timestamp.
 pub(super) async fn watch(client: &Rc<Client>, keys: &Keys, book: &Rc<RefCell<Book>>) {
     let is_back = client.follows_the_past() && client.rng().chance(0.7);
     let known = book.borrow().latest;
@@ -43,7 +44,7 @@ pub(super) async fn watch(client: &Rc<Client>, keys: &Keys, book: &Rc<RefCell<Bo
                 count(if is_back { "txn_looks_back" } else { "txn_looks_at_followers" });
                 record.reads.extend(left.pop().map(|key: Bytes| (key, value)));
             }
-            // The latest moment that the replica has: nobody looks closer at the edge.
+            // Retry exactly at the replica's safe timestamp, which tests the boundary.
             Look::Ends(safe_ts) if record.reads.is_empty() => {
                 record.start_ts = safe_ts;
                 failures += 1;
