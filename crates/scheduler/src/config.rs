@@ -1,57 +1,69 @@
-//! How much is done at once, when a store counts as gone, how even is even enough.
+//! Scheduling configuration: concurrency limits, failure detection timeouts and balancing
+//! tolerances.
 
 use std::time::Duration;
 
-/// Settings of placement. Names and defaults are PD's where it has them. Whoever starts the scheduler brings them; what was
-/// changed later is recorded as he writes it ([`Scheduler::settings`](crate::Scheduler::settings)). (How many replicas a region has is recorded:
-/// [`ClusterConfig::max_peer_count`](crate::ClusterConfig).)
+/// Scheduling configuration. Names and defaults follow PD where it has an equivalent.
+///
+/// The caller supplies this at startup. Later changes are persisted as opaque strings in
+/// [`Scheduler::settings`](crate::Scheduler::settings). The replica count is persisted separately,
+/// in [`ClusterConfig::max_peer_count`](crate::ClusterConfig).
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScheduleConfig {
-    /// After this silence a store counts as down: its peers are replaced.
+    /// A store with no heartbeat for this long is considered down, and its peers are replaced.
     pub max_store_down_time: Duration,
-    /// After this silence a store gets nothing new, and its peers count for no majority. Two heartbeats.
+    /// A store with no heartbeat for this long is considered disconnected. It receives no new peers
+    /// or leaders, and its peers do not count towards a quorum. The default is two heartbeat
+    /// intervals.
     pub store_disconnect_time: Duration,
-    /// After this silence a region is left alone: nobody leads it, or its leader does not hear us. Three heartbeats.
+    /// A region with no heartbeat for this long is not scheduled, since it has no leader or its
+    /// leader is unreachable. The default is three heartbeat intervals.
     pub region_silent_time: Duration,
-    /// When nothing is decided yet because regions have not reported after a start, this ends the waiting.
+    /// How long to wait for region heartbeats after startup before scheduling starts without them.
     pub prepare_timeout: Duration,
-    /// Operators that only move leaders to balance them, at once.
+    /// The maximum number of concurrent balance-leader operators.
     pub leader_schedule_limit: usize,
-    /// Operators that move peers to balance them, at once.
+    /// The maximum number of concurrent balance-region operators.
     pub region_schedule_limit: usize,
-    /// Operators that repair regions, at once.
+    /// The maximum number of concurrent replica repair operators.
     pub replica_schedule_limit: usize,
-    /// Peers that are on their way to one store, at once.
+    /// The maximum number of peers being added to one store at a time.
     pub store_add_limit: usize,
-    /// Peers that are on their way out of one store, at once.
+    /// The maximum number of peers being removed from one store at a time.
     pub store_remove_limit: usize,
-    /// A store that sends, or receives and applies, so many snapshots takes part in nothing that needs another.
+    /// A store that is sending this many snapshots, or receiving and applying this many, is
+    /// excluded from changes that need another snapshot.
     pub max_snapshot_count: u32,
-    /// A store with so many peers that lag behind gets no more.
+    /// A store with this many pending (lagging) peers receives no new peers.
     pub max_pending_peer_count: u64,
-    /// A store whose disk is used beyond this share gets nothing new.
+    /// The fraction of used disk space above which a store may be considered low on space and
+    /// receives no new peers.
     pub low_space_ratio: f64,
-    /// Leaders move between stores whose numbers of leaders differ by at least twice this.
+    /// Leaders are moved only between stores whose leader counts differ by at least twice this
+    /// value.
     pub leader_tolerance: u64,
-    /// How a peer comes to another store.
+    /// The conf change sequence used to move a peer to another store.
     pub change_style: ChangeStyle,
-    /// The labels of stores that say where they are, from the largest place to the smallest. None: their addresses do.
+    /// The store label keys that define failure domains, from largest to smallest. If empty, the
+    /// failure domain is derived from the store address.
     pub location_labels: Vec<String>,
-    /// One of these labels: no two replicas of a region come to the same such place, also if one is missing then.
+    /// One of `location_labels`. Two replicas of a region are never placed in the same failure
+    /// domain at this level, even if that leaves the region under-replicated.
     pub isolation_level: Option<String>,
 }
 
-/// How a region gets a new voter, and gets rid of an old one in exchange.
+/// The conf change sequence used to replace one voter of a region with another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChangeStyle {
-    /// The new peer is a learner until it has caught up. Then it takes the old one's place in one step, a joint change:
-    /// the number of voters never differs from what was asked for.
+    /// Adds the new peer as a learner. Once it has caught up, swaps it with the old voter using
+    /// joint consensus, so the voter count always equals the configured replica count.
     #[default]
     Joint,
-    /// The new peer is a learner until it has caught up. It becomes a voter, then the old one is removed: for a moment
-    /// there is one voter more.
+    /// Adds the new peer as a learner. Once it has caught up, promotes it and then removes the old
+    /// voter, so the region briefly has one extra voter.
     OneByOne,
-    /// The new peer votes from the beginning, before it has any data. For stores that know no learners.
+    /// Adds the new peer as a voter immediately, before it has any data. Intended for stores that
+    /// do not support learners.
     Direct,
 }
 

@@ -1,4 +1,4 @@
-//! Why the scheduler did not do what it was asked.
+//! Errors returned by the scheduler.
 
 use std::sync::Arc;
 
@@ -6,241 +6,246 @@ use types::{ApiMode, ClusterId, Code, ErrorClass, FeatureLevel, RegionEpoch, Reg
 
 use crate::{LogPosition, Member};
 
-/// The result of a request to the scheduler.
+/// The result of a scheduler request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why the scheduler did not do what it was asked.
+/// An error returned by a scheduler request.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// No store has joined yet; there are no regions and nothing to schedule.
+    /// No store has bootstrapped the cluster yet.
     #[error("cluster is not bootstrapped")]
     NotBootstrapped,
-    /// The first store is there already.
+    /// Another store has already bootstrapped the cluster.
     #[error("cluster is already bootstrapped")]
     AlreadyBootstrapped,
-    /// The request belongs to another cluster.
+    /// The request carries the id of a different cluster.
     #[error("mismatch cluster id, need {expected} but got {found}")]
     ClusterMismatch {
-        /// This cluster.
+        /// The id of this cluster.
         expected: ClusterId,
-        /// The cluster that the request names.
+        /// The cluster id in the request.
         found: ClusterId,
     },
-    /// The mode was fixed when the cluster was created.
+    /// The store's API mode differs from the cluster's, which is fixed when the cluster is created.
     #[error(
-        "this cluster has storage.api = \"{cluster}\", the store was started with \"{request}\": start it with \
-         storage.api = \"{cluster}\""
+        "API mode mismatch: the cluster has storage.api = \"{cluster}\" but the store was started with \"{request}\"; restart the store with storage.api = \"{cluster}\""
     )]
     ApiModeMismatch {
-        /// The cluster's mode.
+        /// The cluster's API mode.
         cluster: ApiMode,
-        /// The mode of the one who asked.
+        /// The API mode of the requesting store.
         request: ApiMode,
     },
-    /// Nobody has registered such a store.
+    /// No store with this id is registered.
     #[error("invalid store ID {id}, not found")]
     StoreNotFound {
-        /// Which store.
+        /// The requested store id.
         id: StoreId,
     },
-    /// The store was removed for good.
+    /// The store is a tombstone, i.e. it has been permanently removed.
     #[error("store {id} has been removed")]
     StoreTombstone {
-        /// Which store.
+        /// The removed store.
         id: StoreId,
     },
-    /// A store that is called lost is there.
+    /// A store was declared lost, but it may still be running.
     #[error(
-        "store {id} is called lost, but it was heard of a moment ago, or the scheduler has just started"
+        "cannot declare store {id} lost: it sent a heartbeat recently, or the scheduler has only just started"
     )]
     StoreAlive {
-        /// Which store.
+        /// The store that was declared lost.
         id: StoreId,
     },
-    /// What a store holds has no room elsewhere: it would be on its way out for ever.
+    /// There are too few other stores to take over the store's replicas, so decommissioning it
+    /// would never finish.
     #[error(
-        "store {id} can't leave: its regions ({regions}) need {replicas} replicas each, and the other stores in service have room for {others}"
+        "cannot decommission store {id}: its regions ({regions}) need {replicas} replicas each, but the remaining stores can hold only {others}"
     )]
     NoRoomElsewhere {
-        /// Which store.
+        /// The store to decommission.
         id: StoreId,
-        /// How many regions have a replica there.
+        /// The number of regions with a replica on the store.
         regions: u64,
-        /// How many replicas a region should have.
+        /// The configured number of replicas per region.
         replicas: u32,
-        /// How many stores could take them.
+        /// The number of other stores that could hold a replica.
         others: usize,
     },
-    /// Another store has that address.
-    #[error("address {address} belongs to store {owner}")]
+    /// Another store is registered with this address.
+    #[error("address {address} is already used by store {owner}")]
     AddressTaken {
-        /// The address.
+        /// The conflicting address.
         address: String,
-        /// Whose it is.
+        /// The store that is registered with the address.
         owner: StoreId,
     },
-    /// The store's program does not know the cluster's feature level.
+    /// The store's binary does not support the cluster's feature level.
     #[error(
-        "the cluster has feature level {level}, the program of store {id} knows {knows}: start the newer version"
+        "store {id} supports feature levels up to {knows}, but the cluster is at level {level}: upgrade the store"
     )]
     ProgramTooOld {
-        /// Which store.
+        /// The store that needs an upgrade.
         id: StoreId,
-        /// The newest level that its program knows.
+        /// The highest feature level that the store supports.
         knows: FeatureLevel,
-        /// The cluster's.
+        /// The cluster's feature level.
         level: FeatureLevel,
     },
-    /// A store remembers a feature level that this scheduler does not know.
+    /// A store has persisted a cluster feature level that this scheduler does not support.
     #[error(
-        "the cluster has had feature level {level}, this scheduler knows {}: start the newer version",
+        "the cluster has reached feature level {level}, but this scheduler supports levels up to {}: upgrade the scheduler",
         FeatureLevel::NEWEST
     )]
     SchedulerTooOld {
-        /// The level.
+        /// The feature level that the store reported.
         level: FeatureLevel,
     },
-    /// The feature level can't be raised yet.
-    #[error("feature level {level} is not known yet to {}", named(stores))]
+    /// The feature level cannot be raised because some stores do not support it.
+    #[error("feature level {level} is not yet supported by {}", named(stores))]
     LevelNotKnown {
-        /// The level that was wanted.
+        /// The requested feature level.
         level: FeatureLevel,
-        /// Who does not know it, or has not said so since the scheduler was started, with their addresses.
+        /// The ids and addresses of the stores that do not support the level, or have not reported
+        /// their supported level since the scheduler started.
         stores: Vec<(StoreId, String)>,
     },
-    /// The store runs, and this is a second process that says it is this store.
-    #[error("store {id} runs at {address}: what was started here is a copy of its data")]
+    /// A second process tried to register with the id of a running store.
+    #[error("store {id} is already running at {address}: this process was started on a copy of its data")]
     RunsElsewhere {
-        /// Which store.
+        /// The store id that both processes claim.
         id: StoreId,
-        /// Where.
+        /// The address of the running store.
         address: String,
     },
-    /// The store's data know nothing of what it has done since.
+    /// The store's data directory is older than the store's last known incarnation.
     #[error(
-        "store {id} has gone on since these data were saved: they are a copy, or went back in time"
+        "data directory of store {id} is stale: the store has run since it was copied or rolled back"
     )]
     OutdatedData {
-        /// Which store.
+        /// The store with the stale data directory.
         id: StoreId,
     },
-    /// The store does not answer where it says that it is.
-    #[error("the scheduler does not reach store {id} at {address}: {why}")]
+    /// The store is not reachable at its advertised address.
+    #[error("scheduler cannot reach store {id} at {address}: {why}")]
     NotReached {
-        /// Which store.
+        /// The unreachable store.
         id: StoreId,
-        /// The address that it gives.
+        /// The store's advertised address.
         address: String,
-        /// What happened.
+        /// Why the connection attempt failed.
         why: String,
     },
-    /// The report about a region is older than what is known about its keys.
+    /// The reported region is older than the cached region with the same id or an overlapping key
+    /// range.
     #[error(
-        "region {region} is stale: it has epoch {epoch}, region {known_region} is known with epoch {known}"
+        "region {region} is stale: it has epoch {epoch}, but the scheduler has region {known_region} at epoch {known}"
     )]
     StaleRegion {
-        /// The region of the report.
+        /// The reported region.
         region: RegionId,
-        /// Its epoch there.
+        /// The reported epoch.
         epoch: RegionEpoch,
-        /// The region that is known: the same one, or one that has some of its keys.
+        /// The cached region, which has the same id or overlaps the reported region.
         known_region: RegionId,
-        /// Its epoch.
+        /// The epoch of the cached region.
         known: RegionEpoch,
     },
-    /// The region has no operator, running or finished.
+    /// The region has no running or recently finished operator.
     #[error("region {region} has no operator")]
     OperatorNotFound {
-        /// Which region.
+        /// The requested region.
         region: RegionId,
     },
-    /// A keyspace has that name or id already. Clients look for the words.
+    /// A keyspace with this name or id already exists. Clients match on the error text.
     #[error("keyspace already exists")]
     KeyspaceExists,
-    /// No keyspace has that name or id. Clients look for the words.
+    /// No keyspace has this name or id. Clients match on the error text.
     #[error("keyspace does not exist")]
     KeyspaceNotFound,
-    /// No region begins at a key that nobody can name in a request.
-    #[error("a key to split at has {size} bytes, at most {max} are allowed")]
+    /// A split key exceeds the key size limit, so no request could refer to the new region's start
+    /// key.
+    #[error("split key is too large: {size} bytes, the limit is {max}")]
     KeyTooLarge {
-        /// Its bytes, in stored form.
+        /// The size of the key in bytes.
         size: usize,
-        /// How many it may have.
+        /// The maximum key size in bytes.
         max: usize,
     },
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{detail}")]
     Invalid {
-        /// What does not fit.
+        /// A description of the problem.
         detail: String,
     },
-    /// A bound was hit.
+    /// A limit was reached. The caller should back off and retry.
     #[error("the scheduler is busy: {reason}")]
     Busy {
-        /// Which one.
+        /// The limit that was reached.
         reason: &'static str,
     },
-    /// After a start it is not known yet which ids and timestamps stores have seen. Passes by itself.
+    /// The scheduler has just started and is recovering the id and timestamp high-water marks from
+    /// the stores. This error is transient.
     #[error(
-        "the scheduler has just started, and asks its stores which ids and timestamps are in use"
+        "the scheduler has just started and is recovering id and TSO state from the stores"
     )]
     Learning {
-        /// It may be over when the log is durable up to here.
+        /// The caller should retry once the log is durable up to this position.
         again: LogPosition,
     },
-    /// Another member of the scheduler leads, or none does for the moment. Of a request that has waited for an answer
-    /// nobody knows whether it was carried out. Clients look for the words.
+    /// This scheduler member is not the leader. If the request was already waiting for its
+    /// response, it may or may not have been applied. Clients match on the error text.
     #[error("not leader")]
     NotLeader {
-        /// Who leads, if that is known.
+        /// The id of the current leader, if known.
         leader: Option<u64>,
     },
-    /// The scheduler has such a member already.
+    /// A scheduler member with this name or address already exists.
     #[error(
-        "the scheduler has a member {} at {} (id {}), and a new one can't have its name or address: if its data are lost, \
-         `tinykv scheduler remove {}` first",
+        "scheduler member {} at {} (id {}) already has this name or address: if its data is lost, run `tinykv scheduler remove {}` first",
         member.name, member.address, member.id, member.id
     )]
     MemberKnown {
-        /// Who has the name or the address.
+        /// The existing member with the same name or address.
         member: Member,
     },
-    /// This member was sent away.
-    #[error("member {id} was removed from the scheduler: remove its folder, and join anew")]
+    /// This member has been removed from the scheduler group.
+    #[error("scheduler member {id} has been removed: delete its data directory and join again")]
     MemberGone {
-        /// Which one.
+        /// The id of the removed member.
         id: u64,
     },
-    /// Two members remember different things of what both have promised to keep.
-    #[error("the members of the scheduler contradict each other: {detail}")]
+    /// Scheduler members disagree about state that both have persisted.
+    #[error("scheduler members have inconsistent state: {detail}")]
     Contradiction {
-        /// What does not fit.
+        /// A description of the inconsistency.
         detail: String,
     },
-    /// A number has no successor: 2^64 ids, or a clock in the year 4199.
-    #[error("no {what} are left")]
+    /// A sequence is exhausted, for example after 2^64 ids or with a clock in the year 4199.
+    #[error("cannot allocate any more {what}")]
     Exhausted {
-        /// What there is no more of.
+        /// The name of the exhausted resource.
         what: &'static str,
     },
-    /// The scheduler was shut down.
+    /// The scheduler has been shut down.
     #[error("the scheduler has been shut down")]
     ShutDown,
-    /// The log could not be written; what is durable is not known. Only a restart clears it.
-    #[error("the scheduler stopped after a failure: {cause}")]
+    /// A log write failed, so it is unknown which records are durable. The scheduler must be
+    /// restarted.
+    #[error("the scheduler stopped after a storage error: {cause}")]
     Poisoned {
-        /// The failure.
+        /// The original storage error.
         cause: Arc<engine::Error>,
     },
-    /// A request panicked, and the state is in nobody knows which shape. Only a restart clears it.
-    #[error("the scheduler stopped after a bug")]
+    /// A request panicked and may have left the state inconsistent. The scheduler must be
+    /// restarted.
+    #[error("the scheduler stopped after a panic")]
     Panicked,
-    /// The state could not be opened or read.
+    /// The persistent state could not be opened or read.
     #[error(transparent)]
     Storage(#[from] engine::Error),
 }
 
-/// Stores for a message.
+/// Formats store ids and addresses as a comma-separated list for an error message.
 fn named(stores: &[(StoreId, String)]) -> String {
     let named: Vec<String> =
         stores.iter().map(|(id, address)| format!("store {id} ({address})")).collect();
@@ -252,7 +257,7 @@ impl Error {
         Error::Invalid { detail: detail.into() }
     }
 
-    /// What the caller does next.
+    /// Returns the error class, which tells the caller whether and how to retry.
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::NotBootstrapped
@@ -290,7 +295,7 @@ impl Error {
         }
     }
 
-    /// The row of the catalogue.
+    /// Returns the error's code in the error catalogue.
     pub fn code(&self) -> Code {
         match self {
             Error::NotBootstrapped => Code::NotBootstrapped,

@@ -1,4 +1,5 @@
-//! Which stores may take part in a change, and why others may not.
+//! Store filters, which decide whether a store may gain or lose a peer or leader, and target store
+//! selection.
 
 use std::cmp::Reverse;
 
@@ -9,29 +10,29 @@ use crate::{
     cluster::{Liveness, Picture, RegionInfo, StoreState},
 };
 
-/// Why a store is left out.
+/// The reason why a store is excluded from a scheduling decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is on its way out, or gone.
+    /// The store is offline, a tombstone or unknown.
     NotUp,
-    /// It is silent for long.
+    /// The store has sent no heartbeat for `max_store_down_time`.
     Down,
-    /// It is silent.
+    /// The store has missed its recent heartbeats.
     Disconnected,
-    /// It wants to be left alone.
+    /// The store reports that it is busy.
     Busy,
-    /// Its disk is nearly full.
+    /// The store's disk is nearly full.
     LowSpace,
-    /// It has enough snapshots to deal with.
+    /// The store has reached `max_snapshot_count`.
     Snapshots,
-    /// Many of its peers lag behind.
+    /// The store has reached `max_pending_peer_count`.
     Pending,
-    /// Enough peers are on their way to it, or out of it.
+    /// The store has reached `store_add_limit` or `store_remove_limit`.
     Limit,
 }
 
 impl Refusal {
-    /// The word for people.
+    /// Returns a human-readable description of the reason.
     pub fn name(self) -> &'static str {
         match self {
             Refusal::NotUp => "not up",
@@ -47,7 +48,7 @@ impl Refusal {
 }
 
 impl ScheduleConfig {
-    /// Whether a store has too little space for new peers.
+    /// Returns whether a store has too little free space for new peers.
     pub fn is_low_on_space(&self, stats: &StoreStats) -> bool {
         let used = stats.capacity.saturating_sub(stats.available) as f64;
         stats.available < limits::LOW_SPACE_BYTES
@@ -57,7 +58,7 @@ impl ScheduleConfig {
 }
 
 impl Picture<'_> {
-    /// Why `store` may not get a new peer.
+    /// Returns the reason why `store` cannot receive a new peer, if any.
     pub(crate) fn refuses_peer(&self, store: StoreId) -> Option<Refusal> {
         if let Some(refusal) = self.refuses_leader(store) {
             return Some(refusal);
@@ -77,7 +78,8 @@ impl Picture<'_> {
         }
     }
 
-    /// Why `store` may not give away a peer though it is well. (What is lost or leaving is not asked.)
+    /// Returns the reason why a peer cannot be moved off `store`, if any. Not used when repairing
+    /// peers on down or offline stores.
     pub(crate) fn refuses_removal(&self, store: StoreId) -> Option<Refusal> {
         let Some(known) = self.health.store(store) else { return Some(Refusal::NotUp) };
         match self.health.liveness(store) {
@@ -91,7 +93,7 @@ impl Picture<'_> {
         (self.config.store_remove_limit <= self.load(store).removing).then_some(Refusal::Limit)
     }
 
-    /// Why `store` may not get another leader.
+    /// Returns the reason why `store` cannot receive a leader, if any.
     pub(crate) fn refuses_leader(&self, store: StoreId) -> Option<Refusal> {
         let Some(known) = self.health.store(store) else { return Some(Refusal::NotUp) };
         if known.store.state != StoreState::Up {
@@ -108,8 +110,8 @@ impl Picture<'_> {
         }
     }
 
-    /// The best store for a new peer of a region, in place of the one on `replaces` if there is one: of those that are
-    /// furthest from the others the one that holds least.
+    /// Returns the best store for a new peer of the region, ignoring the peer on `replaces` if
+    /// given. Picks the least loaded store among those best isolated from the other peers.
     pub(crate) fn best_target(
         &self,
         region: &RegionInfo,
@@ -120,14 +122,15 @@ impl Picture<'_> {
         targets.min_by_key(|&store| Reverse(self.isolation(region, store, except)))
     }
 
-    /// The store that holds least, of those to which the peer on `leaving` may move without coming closer to the others.
+    /// Returns the least loaded store that the peer on `leaving` can move to without reducing the
+    /// region's isolation.
     pub(crate) fn lightest_target(&self, region: &RegionInfo, leaving: StoreId) -> Option<StoreId> {
         let before = self.isolation(region, leaving, leaving);
         let is_as_good = |store: &StoreId| before <= self.isolation(region, *store, leaving);
         self.targets_for(region, leaving).find(is_as_good)
     }
 
-    /// The stores that may get a new peer of a region, the one that holds least in front.
+    /// Returns the stores that can receive a new peer of the region, least loaded first.
     fn targets_for(&self, region: &RegionInfo, except: StoreId) -> impl Iterator<Item = StoreId> {
         let targets = self.targets().iter().copied();
         targets.filter(move |&store| {
@@ -135,8 +138,9 @@ impl Picture<'_> {
         })
     }
 
-    /// The best store to lead a region in place of `except`: of those with a healthy voter the one that leads least.
-    /// One that is on its way out, or busy, is better than none.
+    /// Returns the best store, other than `except`, to lead the region. Picks the store with the
+    /// fewest leaders among those with a healthy voter. Offline or busy stores are used as a last
+    /// resort.
     pub(crate) fn best_leader(&self, region: &RegionInfo, except: StoreId) -> Option<StoreId> {
         let peers = region.region.peers.iter().filter(|peer| peer.store_id != except);
         peers

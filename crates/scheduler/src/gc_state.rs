@@ -1,9 +1,11 @@
-//! GC state: from when on transactions may read, from when on versions stay, and what holds both back.
+//! PD's GC state API: the txn safe point, the GC safe point and GC barriers.
 //!
-//! Who collects garbage moves the *txn safe point* first, as far as barriers let him. Then he ends the transactions below it
-//! that were left behind, and has the *GC safe point* follow. *Barriers* are the wishes of services, as `safe_point.rs` has
-//! them. The txn safe point is the wish of the service `gc_worker`, under which name older clients move it. No wish below it
-//! is taken, so that it is the smallest one.
+//! The GC worker first advances the *txn safe point* as far as the barriers allow. It then resolves
+//! the locks left below that point, and finally advances the *GC safe point* to match.
+//!
+//! *Barriers* are stored as service safe points (see `safe_point.rs`). The txn safe point is the
+//! service safe point of `gc_worker`, which is the name older clients use to advance it. Service
+//! safe points below it are ignored, so it is always the minimum.
 
 use types::{Bytes, TimeStamp};
 
@@ -13,33 +15,33 @@ use crate::{
     safe_point::{GC_WORKER, NEVER, Wish},
 };
 
-/// How far garbage collection is.
+/// The current safe points and GC barriers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcState {
-    /// Transactions that began before it may not read any more.
+    /// Transactions that started before this timestamp may no longer read.
     pub txn_safe_point: TimeStamp,
-    /// Versions that no read at or after it needs may go.
+    /// MVCC versions that are not visible at or after this timestamp may be deleted.
     pub gc_safe_point: TimeStamp,
-    /// What holds both back.
+    /// The barriers that keep both safe points from advancing.
     pub barriers: Vec<ServiceSafePoint>,
 }
 
-/// What came of moving a safe point.
+/// The result of advancing a safe point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Advanced {
-    /// Where it was.
+    /// The safe point before the request.
     pub old: TimeStamp,
-    /// Where it is.
+    /// The safe point after the request.
     pub new: TimeStamp,
-    /// The barrier that keeps it from where it should be.
+    /// The barrier that kept the safe point from reaching the target, if any.
     pub blocker: Option<ServiceSafePoint>,
 }
 
 impl Scheduler {
-    /// Both safe points and all barriers.
+    /// Returns both safe points and all barriers.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn gc_state(&mut self, now: Now) -> Result<Answer<GcState>> {
         self.cluster.check_bootstrapped()?;
         let seconds = self.seconds_for_wishes(now);
@@ -51,10 +53,11 @@ impl Scheduler {
         Ok(Answer { value, after: self.rests_on.safe_points })
     }
 
-    /// Moves the txn safe point up to `target`, or as far as barriers let it.
+    /// Advances the txn safe point to `target`, or to the lowest barrier if that is lower.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `Invalid` if it would go back.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `target` is below the current
+    /// txn safe point.
     pub fn advance_txn_safe_point(
         &mut self,
         now: Now,
@@ -65,7 +68,7 @@ impl Scheduler {
         let old = self.safe_points.txn(seconds);
         if target < old {
             return Err(Error::invalid(format!(
-                "the txn safe point is {old} and can't go back to {target}"
+                "cannot move the txn safe point back from {old} to {target}"
             )));
         }
         let blocker = self.raise_txn_safe_point(seconds, target);
@@ -73,10 +76,11 @@ impl Scheduler {
         Ok(Answer { value, after: self.rests_on.safe_points })
     }
 
-    /// Moves the GC safe point to `target`, which the txn safe point has reached already.
+    /// Advances the GC safe point to `target`, which must not exceed the txn safe point.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `Invalid` if it has not, or the GC safe point would go back.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `target` is below the GC safe
+    /// point or above the txn safe point.
     pub fn advance_gc_safe_point(
         &mut self,
         now: Now,
@@ -87,7 +91,7 @@ impl Scheduler {
         let (old, txn) = (self.safe_points.gc, self.safe_points.txn(seconds));
         if target < old || txn < target {
             return Err(Error::invalid(format!(
-                "the GC safe point is {old}, the txn safe point {txn}: {target} is not between them"
+                "cannot advance the GC safe point to {target}: it must be between the current GC safe point {old} and the txn safe point {txn}"
             )));
         }
         if old < target {
@@ -97,11 +101,12 @@ impl Scheduler {
         Ok(Answer { value, after: self.rests_on.safe_points })
     }
 
-    /// Moves the GC safe point up to `wanted`, or as far as barriers let it; a smaller one changes nothing. Answers where it
-    /// is. For clients that know of no txn safe point.
+    /// Advances the GC safe point to `target`, or to the lowest barrier if that is lower, and
+    /// returns the resulting GC safe point. A target below the current value is ignored. Used by
+    /// older clients that do not support the txn safe point.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn update_gc_safe_point(
         &mut self,
         now: Now,
@@ -117,10 +122,11 @@ impl Scheduler {
         self.gc_safe_point()
     }
 
-    /// Puts up a barrier at `at` for `ttl_seconds`, or moves one. Answers it.
+    /// Creates or updates a barrier at `at` that expires after `ttl_seconds`, and returns it.
     ///
     /// # Errors
-    /// Those of a service's wish; `Invalid` also if the txn safe point has passed `at`, and without a time to live.
+    /// Returns the same errors as `update_service_safe_point`. Also returns `Invalid` if `id` is
+    /// reserved, the TTL is not positive, or the txn safe point is already past `at`.
     pub fn put_gc_barrier(
         &mut self,
         now: Now,
@@ -130,23 +136,23 @@ impl Scheduler {
     ) -> Result<Answer<ServiceSafePoint>> {
         check_barrier_id(id)?;
         if ttl_seconds <= 0 {
-            return Err(Error::invalid("a barrier needs a time to live of a second or more"));
+            return Err(Error::invalid("invalid GC barrier TTL {ttl_seconds}: must be at least 1 second"));
         }
         let smallest = self.update_service_safe_point(now, id, ttl_seconds, at)?;
         let txn = smallest.value.safe_point;
         if at < txn {
             return Err(Error::invalid(format!(
-                "a barrier at {at} comes too late: the txn safe point is {txn}"
+                "cannot set a GC barrier at {at}: the txn safe point is already at {txn}"
             )));
         }
         let value = ServiceSafePoint { service: id.to_vec().into(), safe_point: at, ttl_seconds };
         Ok(Answer { value, after: smallest.after })
     }
 
-    /// Takes a barrier away. Answers what it was; `None`: there is none of that name.
+    /// Removes a barrier and returns it, or returns `None` if no barrier has this id.
     ///
     /// # Errors
-    /// Those of a service's wish.
+    /// Returns the same errors as `update_service_safe_point`, and `Invalid` if `id` is reserved.
     pub fn remove_gc_barrier(
         &mut self,
         now: Now,
@@ -159,7 +165,8 @@ impl Scheduler {
         Ok(Answer { value: removed, after })
     }
 
-    /// Moves the txn safe point up to `target`, or to the barrier that is returned. It never goes back.
+    /// Advances the txn safe point towards `target`, never moving it backwards. Returns the barrier
+    /// that stopped it short of `target`, if any.
     pub(crate) fn raise_txn_safe_point(
         &mut self,
         seconds: u64,
@@ -177,8 +184,8 @@ impl Scheduler {
         blocker
     }
 
-    /// Forgets the wishes that have expired, for good: a clock that goes back does not bring them back. Returns the second
-    /// that it is.
+    /// Deletes expired service safe points, so that a backward clock jump cannot revive them.
+    /// Returns the current time in Unix seconds.
     pub(crate) fn expire_wishes(&mut self, now: Now) -> u64 {
         let seconds = self.seconds_for_wishes(now);
         for service in self.safe_points.expired(seconds) {
@@ -188,13 +195,14 @@ impl Scheduler {
     }
 }
 
-/// `gc_worker` is the txn safe point and no barrier.
+/// Rejects reserved barrier ids: `gc_worker`, which holds the txn safe point, and the id that
+/// stores the last backup time.
 fn check_barrier_id(id: &[u8]) -> Result<()> {
     if id == LAST_BACKUP {
-        return Err(Error::invalid("the barrier name tinykv-last-backup is reserved"));
+        return Err(Error::invalid("GC barrier id tinykv-last-backup is reserved"));
     }
     match id == GC_WORKER {
-        true => Err(Error::invalid("no barrier may have the name gc_worker: it is reserved")),
+        true => Err(Error::invalid("GC barrier id gc_worker is reserved")),
         false => Ok(()),
     }
 }

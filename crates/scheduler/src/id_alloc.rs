@@ -1,40 +1,41 @@
-//! Ids: one sequence for stores, regions and peers.
+//! The id allocator. Stores, regions and peers share a single id sequence.
 //!
-//! Invariant: every id handed out lies below the end of a window that was made durable first, so that no id is handed
-//! out twice, whatever crashes. The ids of a window that a restart cut short are skipped.
+//! Invariant: an id is returned to a client only after a window that covers it is durable, so no id
+//! is allocated twice, even across crashes. A restart skips the unused remainder of the window.
 
 use types::limits::ID_WINDOW;
 
-/// Larger ids are not learned from anybody: there would be none left to go on with.
+/// The highest id accepted from a store during id recovery. A higher one would leave too few ids to
+/// allocate.
 pub(crate) const LEARNED_MAX: u64 = 1 << 62;
 
-/// Ids in a row.
+/// A range of consecutive ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdBatch {
-    /// The first.
+    /// The first id in the batch.
     pub first: u64,
-    /// The last.
+    /// The last id in the batch (inclusive).
     pub last: u64,
 }
 
-/// The state of the sequence.
+/// Allocates ids from a persisted window.
 #[derive(Clone, Debug)]
 pub(crate) struct IdAllocator {
-    /// The next id. 0 is no id.
+    /// The next id to allocate. Id 0 is invalid and never allocated.
     next: u64,
-    /// Ids from here on are not covered by a window.
+    /// The exclusive end of the current window.
     window_end: u64,
 }
 
-/// Why there is no id.
+/// The reason why an id allocation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// A window up to `end` is needed first. Nothing has changed.
+    /// The window must first be extended to `end`. The allocator is unchanged.
     NeedWindow {
-        /// Where it should end.
+        /// The required end of the window.
         end: u64,
     },
-    /// There are no more.
+    /// The id space is exhausted.
     Exhausted,
 }
 
@@ -45,7 +46,7 @@ impl Default for IdAllocator {
 }
 
 impl IdAllocator {
-    /// Takes `count` ids, at least one.
+    /// Allocates `count` consecutive ids. A count of 0 is treated as 1.
     pub(crate) fn allocate(&mut self, count: u32) -> Result<IdBatch, Refusal> {
         let count = u64::from(count.max(1));
         let end = self.next.checked_add(count).ok_or(Refusal::Exhausted)?;
@@ -59,28 +60,29 @@ impl IdAllocator {
         Ok(batch)
     }
 
-    /// The window was extended. The caller keeps back what lies beyond the durable end until this one is durable.
+    /// Extends the window. The caller must not release ids beyond the previous end until the new
+    /// window is durable.
     pub(crate) fn extend(&mut self, window_end: u64) {
-        assert!(self.window_end < window_end, "windows only grow");
+        assert!(self.window_end < window_end, "id window must not shrink");
         self.window_end = window_end;
     }
 
-    /// Takes every id of the window as handed out: it may have been, before a restart.
+    /// Skips the rest of the window, since those ids may have been allocated before the restart.
     pub(crate) fn restart(&mut self) {
         self.next = self.window_end;
     }
 
-    /// Ids before `first` are in use, whatever the window says.
+    /// Skips all ids below `first`, even if that moves past the end of the window.
     pub(crate) fn begin_at(&mut self, first: u64) {
         self.next = self.next.max(first);
     }
 
-    /// The next id.
+    /// Returns the next id to be allocated.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// The end of the window.
+    /// Returns the exclusive end of the window.
     pub(crate) fn window_end(&self) -> u64 {
         self.window_end
     }
@@ -103,7 +105,7 @@ mod tests {
         let mut ids = IdAllocator::default();
         assert_eq!(ids.allocate(1), Err(Refusal::NeedWindow { end: 1001 }));
         assert_eq!(take(&mut ids, 1), (1, 1));
-        assert_eq!(take(&mut ids, 0), (2, 2), "no count means one");
+        assert_eq!(take(&mut ids, 0), (2, 2), "a count of 0 should allocate one id");
         assert_eq!(take(&mut ids, 998), (3, 1000));
         assert_eq!(ids.allocate(1), Err(Refusal::NeedWindow { end: 2001 }));
     }

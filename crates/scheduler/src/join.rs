@@ -1,13 +1,17 @@
-//! How a store takes its place in the cluster: at each start, before it serves, and again while it runs.
+//! Store registration. A store registers at every start, before it serves requests, and renews the
+//! registration while it runs.
 //!
-//! PD's calls ([`Scheduler::bootstrap`], [`Scheduler::put_store`]) say where a store is, and no more. Our own stores say
-//! also which feature level their program knows and which incarnation their data are ([`types::standing`]), and whoever
-//! owns the scheduler calls them back before: [`Found`] is what came of it. So it is known here that
+//! PD's calls ([`Scheduler::bootstrap`], [`Scheduler::put_store`]) carry only the store's metadata.
+//! tinykv stores also report their supported feature level and the incarnation of their data
+//! directory ([`types::standing`]). Before registering a store, the caller probes its address and
+//! passes in the [`ProbeResult`]. This lets the scheduler verify that:
 //!
-//! - others will reach the store where it says that it is;
-//! - another store that was at that address is gone from there. If the newcomer has a new id, the machine has a new disk:
-//!   the old store is sent away, and its replicas move at once;
-//! - the store does not run a second time, and its data are not older than what it has promised.
+//! - The store is reachable at its advertised address.
+//! - Any other store registered at that address no longer runs there. If the joining store has a
+//!   new id, the machine's disk was replaced. The old store is then decommissioned and its replicas
+//!   are moved immediately.
+//! - The store is not running twice, and its data directory is not a stale copy that lacks votes or
+//!   writes it has acknowledged.
 
 use types::{
     ApiMode, FeatureLevel, Incarnation, Region, Standing, StoreId, marks::mutant, standing::Verdict,
@@ -17,62 +21,68 @@ use crate::{
     Answer, ClusterConfig, Error, Record, Result, Scheduler, Store, StoreState, cluster::Claim,
 };
 
-/// A store that wants its place.
+/// A store's registration request.
 #[derive(Clone, Debug)]
 pub struct Joining {
-    /// What it says of itself.
+    /// The store's metadata.
     pub store: Store,
-    /// The regions that it has made for a new cluster, in case that it is the first store.
+    /// The initial regions that the store prepared in case it bootstraps the cluster.
     pub first_regions: Vec<Region>,
-    /// The newest feature level that its program knows.
+    /// The highest feature level that the store supports.
     pub knows: FeatureLevel,
-    /// What its data say of their past. `None`: nothing yet, or the cluster's level has no such thing.
+    /// The registration state persisted in the store's data directory. `None` if it has none yet,
+    /// or the cluster's feature level does not support it.
     pub standing: Option<Standing>,
-    /// What came of calling back.
+    /// The result of probing the store's address.
     pub found: Found,
 }
 
-/// Who answers where a store says that it is, and where it was.
+/// The result of probing a store's advertised address and its previously registered address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// At the address that it gives.
+    /// The process that responded at the advertised address.
     pub there: There,
-    /// Where it was known before, another process says that it is this store.
+    /// Whether another process with the same store id responded at the previously registered
+    /// address.
     pub runs_elsewhere: bool,
 }
 
-/// Who answers at the address that a store gives.
+/// The process that responded to a probe of a store's advertised address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum There {
-    /// The very process that asks. Also said of a store without a socket, which nobody dials.
+    /// The registering process itself responded. Also used for stores without a listener, which are
+    /// never dialled.
     Itself,
-    /// Another store.
+    /// A different store responded.
     Other(StoreId),
-    /// None that says who it is; why.
+    /// No store identified itself at the address. Contains the reason.
     Nobody(String),
 }
 
-/// What became of a store that wanted its place.
+/// The outcome of a registration request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
-    /// It has it.
+    /// The store is registered.
     Taken,
-    /// Another store was the first. This one must forget the first regions that it has made, durably, and ask again.
+    /// Another store bootstrapped the cluster first. This store must durably delete the initial
+    /// regions it prepared, then retry.
     MustForgetRegions,
 }
 
 impl Scheduler {
-    /// Whether the API mode may be a placeholder: the cluster is empty and has the default mode.
+    /// Returns whether the API mode can still be chosen, i.e. the cluster is not bootstrapped and
+    /// has the default mode.
     pub fn is_api_mode_open(&self) -> bool {
         !self.cluster.bootstrapped && self.api_mode() == ApiMode::V1
     }
 
-    /// The API mode, as a response that waits until the mode is committed.
+    /// Returns the API mode as a response that is held until the mode is committed.
     pub fn api_mode_answer(&self) -> Answer<ApiMode> {
         self.cluster_answer(self.api_mode())
     }
 
-    /// Makes `wanted` the API mode if the mode is open and no other store has asked first. Returns the cluster's mode.
+    /// Sets the API mode to `requested` if it can still be chosen and no other store has chosen
+    /// first. Returns the cluster's API mode.
     pub fn choose_api_mode(&mut self, wanted: ApiMode) -> Answer<ApiMode> {
         if self.is_api_mode_open() && !self.cluster.is_v1_reserved {
             match wanted {
@@ -83,11 +93,14 @@ impl Scheduler {
         self.api_mode_answer()
     }
 
-    /// Gives a store its place, or tells what it newly says of itself. The first store begins the cluster, with `config`
-    /// and the feature level that its program knows.
+    /// Registers a store or updates its metadata. The first store bootstraps the cluster, using
+    /// `config` and the highest feature level that the store supports.
     ///
     /// # Errors
-    /// `StoreTombstone`, `ProgramTooOld`, `RunsElsewhere`, `OutdatedData`, `NotReached`, `Invalid`.
+    /// Returns `StoreTombstone` if the store was removed, and `StoreTooOld` or `SchedulerTooOld` on
+    /// a feature level mismatch. Returns `DuplicateStore` if the store is already running,
+    /// `OutdatedData` if its data directory is stale, `StoreUnreachable` if the probe failed, and
+    /// `Invalid` if the request is malformed.
     pub fn join(&mut self, joining: Joining, config: ClusterConfig) -> Result<Answer<Joined>> {
         let Joining { store, first_regions, knows, standing, found } = joining;
         let id = store.id;
@@ -107,10 +120,11 @@ impl Scheduler {
         self.check_standing(id, standing.as_ref())?;
         let claim = match found.there {
             There::Itself => Claim::Proven,
-            // It was there before, and nobody else is: that the scheduler can't dial it now must not stop a restart.
+            // The store was already registered at this address and no other store responded there.
+            // A failed probe must not prevent it from restarting.
             There::Nobody(_) if known_at.as_ref() == Some(&store.address) => Claim::Unproven,
             There::Other(other) => {
-                let why = format!("store {other} answers there");
+                let why = format!("store {other} is listening on that address");
                 return Err(Error::NotReached { id, address: store.address, why });
             }
             There::Nobody(why) => {
@@ -121,7 +135,7 @@ impl Scheduler {
             for changed in self.cluster.check_put_store(store, &self.health(), claim)? {
                 self.commit(Record::StorePut(changed));
             }
-            // One whose place was taken may hold nothing.
+            // This may have taken an empty store offline, which can become a tombstone right away.
             self.placement.look_for_empty_stores();
         } else {
             let _ = self.bootstrap(store, first_regions, self.api_mode())?;
@@ -132,10 +146,11 @@ impl Scheduler {
         Ok(self.cluster_answer(Joined::Taken))
     }
 
-    /// A store that has its place says so again, with what is new in its standing.
+    /// Renews a store's registration, updating its supported feature level and registration state.
     ///
     /// # Errors
-    /// `StoreTombstone`, `StoreNotFound`; `OutdatedData` if another process has taken its place since.
+    /// Returns `StoreNotFound` or `StoreTombstone` if the store is unknown or removed, and
+    /// `OutdatedData` if another process has since registered as this store.
     pub fn stay(
         &mut self,
         id: StoreId,
@@ -148,7 +163,8 @@ impl Scheduler {
         Ok(self.cluster_answer(()))
     }
 
-    /// Refuses data that know nothing of the newest incarnation of their store, or more than this program.
+    /// Rejects a data directory that predates the store's latest incarnation, or whose feature
+    /// level this scheduler does not support.
     fn check_standing(&self, id: StoreId, standing: Option<&Standing>) -> Result<()> {
         if let Some(Standing { level, .. }) = standing
             && FeatureLevel::NEWEST < *level
@@ -166,14 +182,15 @@ impl Scheduler {
         }
     }
 
-    /// Takes note of what a store knows, and remembers its newest incarnation.
+    /// Updates the store's supported feature level and persists its latest incarnation.
     fn note(&mut self, id: StoreId, knows: FeatureLevel, standing: Option<Standing>) {
         let Some(known) = self.cluster.stores.get_mut(&id) else { return };
         known.knows = knows;
         let Some(standing) = standing else { return };
         let newest = standing.newest();
         let is_news = known.incarnation != newest;
-        // The scheduler's data may be older than the cluster's level.
+        // The scheduler may have been restored from a backup taken before the feature level was
+        // raised.
         self.reach_level(standing.level);
         if let Some(Incarnation { counter, number }) = newest.filter(|_| is_news) {
             self.commit(Record::StoreIncarnation { store: id, counter, number });

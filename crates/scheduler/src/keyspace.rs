@@ -1,8 +1,8 @@
-//! Keyspaces: names for parts of the keys of a cluster in API mode v2.
+//! Keyspaces: named partitions of the key range in API mode v2.
 //!
-//! A client that names one is told its id, which then stands in each of its keys. Id 0 is DEFAULT, which is always there
-//! and not recorded. No other one is ever forgotten: its keys may still be there, and would be those of the next one
-//! with its id.
+//! A client looks up a keyspace by name and prefixes all its keys with the keyspace id. Keyspace 0,
+//! DEFAULT, always exists and is not persisted. Other keyspaces are never deleted, because their
+//! keys may still exist and would show up in a new keyspace that reused the id.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -19,43 +19,43 @@ use crate::{Answer, Error, Now, Record, Result, Scheduler};
 /// The name of keyspace 0.
 const DEFAULT: &str = "DEFAULT";
 
-/// Ids have three bytes in a key.
+/// The highest keyspace id. The id takes three bytes in a key.
 const ID_MAX: u32 = (1 << 24) - 1;
 
-/// Bytes of a name.
+/// The maximum length of a keyspace name in bytes.
 const NAME_BYTES_MAX: usize = 20;
 
-/// Settings that PD makes up itself: whoever names them is not heard.
+/// Config keys that PD manages internally. They are dropped from create requests.
 const NOT_TAKEN: [&str; 3] =
     ["tso_keyspace_group_id", "meta_service_group_id", "meta_service_group_addrs"];
 
-/// Settings by which a client would collect garbage in a keyspace alone.
+/// Config entries that would enable keyspace-level GC, which is not supported.
 const OWN_GC: [(&str, &str); 2] =
     [("gc_management_type", "keyspace_level"), ("safe_point_version", "v2")];
 
-/// A keyspace.
+/// The metadata of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keyspace {
-    /// What its keys begin with, behind one letter.
+    /// The keyspace id, which follows the one-byte mode prefix in every key.
     pub id: u32,
-    /// What people call it. No other one has the same name.
+    /// The unique name of the keyspace.
     pub name: String,
-    /// Whether clients may use it.
+    /// The lifecycle state, which determines whether clients may use the keyspace.
     pub state: KeyspaceState,
-    /// When it was made, in seconds since 1970.
+    /// The creation time in Unix seconds.
     pub created_at: u64,
-    /// When its state changed last, in seconds since 1970.
+    /// The time of the last state change in Unix seconds.
     pub state_changed_at: u64,
-    /// What clients want to know of it. It means nothing here.
+    /// Client-defined configuration, which the scheduler stores but does not interpret.
     pub config: BTreeMap<String, String>,
 }
 
 impl Keyspace {
-    /// The level of a cluster from which on it may have more than DEFAULT.
+    /// The feature level required to create keyspaces other than DEFAULT.
     pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
 }
 
-/// All keyspaces.
+/// All keyspaces, indexed by id and by name.
 #[derive(Debug)]
 pub(crate) struct Keyspaces {
     by_id: BTreeMap<u32, Arc<Keyspace>>,
@@ -73,19 +73,19 @@ impl Default for Keyspaces {
 }
 
 impl Keyspaces {
-    /// Those that a snapshot has.
+    /// Returns the keyspaces to include in a snapshot, i.e. all except DEFAULT.
     pub(crate) fn recorded(&self) -> impl Iterator<Item = &Keyspace> {
         self.by_id.range(1..).map(|(_, keyspace)| &**keyspace)
     }
 
-    /// Takes over a new keyspace, or what has become of one.
+    /// Inserts a new keyspace or updates an existing one.
     pub(crate) fn put(&mut self, keyspace: &Keyspace) -> Result<(), &'static str> {
         match self.ids.entry(keyspace.name.clone()) {
             Entry::Occupied(known) if *known.get() != keyspace.id || keyspace.id == 0 => {
-                return Err("two keyspaces have one name");
+                return Err("duplicate keyspace name");
             }
             Entry::Vacant(_) if self.by_id.contains_key(&keyspace.id) => {
-                return Err("a keyspace has a new name");
+                return Err("existing keyspace was renamed");
             }
             entry => entry.or_insert(keyspace.id),
         };
@@ -93,7 +93,8 @@ impl Keyspaces {
         Ok(())
     }
 
-    /// The id of the next one: behind all others, and if there is nothing, the first one that is free.
+    /// Returns the id for a new keyspace: one above the highest id in use, or the lowest free id
+    /// once `ID_MAX` is taken.
     fn next_id(&self) -> Option<u32> {
         let last = self.by_id.last_key_value().map_or(0, |(id, _)| *id);
         if last < ID_MAX {
@@ -104,11 +105,12 @@ impl Keyspaces {
 }
 
 impl Scheduler {
-    /// Makes a keyspace, with the id that is named or the next one.
+    /// Creates a keyspace with the given id, or with the next available id.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `KeyspaceExists`, `Exhausted`; `Invalid` for names, ids and settings that can't be, and if the
-    /// cluster's feature level is too low.
+    /// Returns `NotBootstrapped` before bootstrap, `KeyspaceExists` if the name or id is taken, and
+    /// `Exhausted` if the keyspace limit is reached. Returns `Invalid` if the name, id or config is
+    /// invalid, or the cluster's feature level is too low.
     pub fn create_keyspace(
         &mut self,
         now: Now,
@@ -126,8 +128,7 @@ impl Scheduler {
         let level = self.level();
         if level < Keyspace::RECORDED_SINCE {
             return Err(Error::invalid(format!(
-                "new keyspaces need feature level {}, and the cluster has {level}: once all programs are new enough, \
-                 `tinykv level raise`",
+                "cannot create keyspace {name}: feature level {} is required but the cluster is at level {level}; upgrade all nodes, then run `tinykv level raise`",
                 Keyspace::RECORDED_SINCE,
             )));
         }
@@ -151,34 +152,36 @@ impl Scheduler {
         self.keyspace_by_id(id)
     }
 
-    /// The keyspace with that name.
+    /// Returns the keyspace with the given name.
     ///
     /// # Errors
-    /// `KeyspaceNotFound`.
+    /// Returns `KeyspaceNotFound` if it does not exist.
     pub fn keyspace(&self, name: &str) -> Result<Answer<Arc<Keyspace>>> {
         self.keyspace_by_id(*self.keyspaces.ids.get(name).ok_or(Error::KeyspaceNotFound)?)
     }
 
-    /// The keyspace with that id.
+    /// Returns the keyspace with the given id.
     ///
     /// # Errors
-    /// `KeyspaceNotFound`.
+    /// Returns `KeyspaceNotFound` if it does not exist.
     pub fn keyspace_by_id(&self, id: u32) -> Result<Answer<Arc<Keyspace>>> {
         let found = self.keyspaces.by_id.get(&id).ok_or(Error::KeyspaceNotFound)?;
         Ok(self.cluster_answer(Arc::clone(found)))
     }
 
-    /// The first `limit` (0: all) keyspaces from an id on.
+    /// Returns up to `limit` keyspaces in id order, starting at id `from`. A limit of 0 means no
+    /// limit.
     pub fn all_keyspaces(&self, from: u32, limit: usize) -> Answer<Vec<Arc<Keyspace>>> {
         let limit = if limit == 0 { usize::MAX } else { limit };
         let found = self.keyspaces.by_id.range(from..).take(limit);
         self.cluster_answer(found.map(|(_, keyspace)| Arc::clone(keyspace)).collect())
     }
 
-    /// Says whether clients may use a keyspace.
+    /// Changes the lifecycle state of a keyspace.
     ///
     /// # Errors
-    /// `KeyspaceNotFound`; `Invalid` for DEFAULT, and if there is no way from its state to this one.
+    /// Returns `KeyspaceNotFound` if it does not exist, and `Invalid` if it is DEFAULT or the state
+    /// transition is not allowed.
     pub fn set_keyspace_state(
         &mut self,
         now: Now,
@@ -208,9 +211,9 @@ impl Scheduler {
 fn check_name(name: &str) -> Result<()> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     let why = match name {
-        DEFAULT => "is there from the beginning".to_owned(),
+        DEFAULT => "is reserved".to_owned(),
         _ if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) => return Ok(()),
-        _ => format!("should have 1 to {NAME_BYTES_MAX} letters, digits, - and _"),
+        _ => format!("should consist of 1 to {NAME_BYTES_MAX} letters, digits, - or _"),
     };
     let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
     Err(Error::invalid(format!("illegal keyspace name {shown:?}, it {why}")))
@@ -220,13 +223,13 @@ fn check_config(config: &BTreeMap<String, String>) -> Result<()> {
     let own = OWN_GC.iter().find(|(name, value)| config.get(*name).is_some_and(|is| is == value));
     if let Some((name, value)) = own {
         return Err(Error::invalid(format!(
-            "no keyspace has garbage collection of its own: leave out {name} = {value}"
+            "keyspace-level GC is not supported: remove {name} = {value} from the keyspace config"
         )));
     }
     let bytes: usize = config.iter().map(|(name, value)| name.len() + value.len()).sum();
     if KEYSPACE_CONFIG_BYTES_MAX < bytes {
         return Err(Error::invalid(format!(
-            "the config of a keyspace has {bytes} bytes, at most {KEYSPACE_CONFIG_BYTES_MAX} are allowed"
+            "keyspace config is too large: {bytes} bytes, the limit is {KEYSPACE_CONFIG_BYTES_MAX}"
         )));
     }
     Ok(())
@@ -250,7 +253,7 @@ mod tests {
 
     fn create(scheduler: &mut Scheduler, name: &str, id: Option<u32>) -> Result<u32> {
         let made = scheduler.create_keyspace(NOW, name, id, BTreeMap::new())?;
-        assert_eq!(made.after, scheduler.position(), "it rests on its own record");
+        assert_eq!(made.after, scheduler.position(), "the response should depend on the new keyspace's record");
         Ok(made.value.id)
     }
 
@@ -272,7 +275,7 @@ mod tests {
         scheduler.reach_level(Keyspace::RECORDED_SINCE);
         assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
         assert_eq!(create(&mut scheduler, "b", Some(ID_MAX)).unwrap(), ID_MAX);
-        assert_eq!(create(&mut scheduler, "c", None).unwrap(), 2, "there is none behind the last");
+        assert_eq!(create(&mut scheduler, "c", None).unwrap(), 2, "should use the lowest free id once ID_MAX is taken");
         let config = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
         let _ = scheduler.create_keyspace(NOW, "d", None, config).unwrap();
         let _ = scheduler.set_keyspace_state(NOW, 1, KeyspaceState::Disabled).unwrap();

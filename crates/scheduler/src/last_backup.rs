@@ -1,19 +1,22 @@
-//! When the last backup completed, for the alert that backups have stopped.
+//! Tracks when the last backup completed, for the alert that fires when backups stop.
 //!
-//! A backup reports its completion by updating the service safe point [`LAST_BACKUP`]. The scheduler stores the time of the
-//! report as a service safe point that has already expired, and never purges it. The entry is therefore replicated and
-//! durable, and does not hold back garbage collection. An older scheduler in the same group reads the record, ignores the
-//! entry, and purges it when it leads.
+//! A backup reports its completion by updating the service safe point [`LAST_BACKUP`]. The
+//! scheduler stores the time of the report as a service safe point that has already expired, and
+//! never purges it. The entry is therefore replicated and durable, but does not block GC. An older
+//! scheduler member can decode the record. It ignores the entry, and purges it if it becomes the
+//! leader.
 
 use types::{Bytes, TimeStamp};
 
 use crate::{Now, Record, Scheduler};
 
-/// The reserved service id. `client::TxnClient::report_backup` sends it.
+/// The reserved service id that `client::TxnClient::report_backup` uses to report a completed
+/// backup.
 pub(crate) const LAST_BACKUP: &[u8] = b"tinykv-last-backup";
 
 impl Scheduler {
-    /// When the last backup completed, in milliseconds since the Unix epoch. `None` if none was reported.
+    /// Returns when the last backup completed, in milliseconds since the Unix epoch, or `None` if
+    /// no backup was reported.
     pub fn last_backup_ms(&self) -> Option<u64> {
         self.safe_points.services.get(LAST_BACKUP).map(|entry| entry.safe_point.physical_ms())
     }

@@ -1,27 +1,36 @@
-//! Learning: what the scheduler asks its stores after a start, before it hands out ids and timestamps again.
+//! Id and TSO recovery: after a restart, the scheduler checks its log against the stores before it
+//! allocates ids or timestamps.
 //!
-//! Its log says which ids and timestamps may have been handed out, unless the log is an old copy: somebody has restored
-//! yesterday's. Then the stores know better. So after a start from disk ids and timestamps wait until every store has said
-//! what it has seen ([`Seen`]), or for [`LEARNING_MAX`]. Everything else is answered at once.
+//! The log bounds the ids and timestamps that may have been allocated, unless it was restored from
+//! an old backup. In that case the stores have seen higher values. After a start from disk,
+//! allocation therefore waits until every store has reported its high-water marks ([`Seen`]), or
+//! until [`LEARNING_MAX`] has elapsed. All other requests are served immediately.
 //!
-//! What follows from that:
+//! There are three outcomes:
 //!
-//! - Nobody has seen anything that the log does not cover: the log is good, and both go on behind its windows.
-//! - Somebody has: the log is old. Ids go on [`IDS_SKIPPED`] above the highest one that was seen, and timestamps
-//!   [`TS_AHEAD_MAX`] above the latest, since some may be on their way, or known to clients alone.
-//! - Not everybody has answered: ids go on as far above the highest one that anybody knows, the log included.
+//! - The log covers everything the stores have seen. The log is current, and allocation resumes
+//!   after its windows.
+//! - A store has seen a value that the log does not cover, so the log is stale. Ids resume
+//!   [`IDS_SKIPPED`] above the highest reported id, and timestamps [`TS_AHEAD_MAX`] above the
+//!   highest reported timestamp. The margins cover values that are in flight or known only to
+//!   clients.
+//! - Some stores did not report in time. Ids resume [`IDS_SKIPPED`] above the highest id known from
+//!   the log or any store.
 //!
-//! Timestamps are mostly safe without all that, since they follow the clock. Where they run ahead of it they could be repeated: a
-//! copy of the log may be younger than its window, or the clock was set back, and a power cut has made the stores forget the
-//! latest ones, up to [`Seen::timestamp_bound`]. So as long as the clock is behind, timestamps go on after that bound.
-//! A copy from before the clock was set back is known by the timestamps that stores have written down since, unless it is
-//! younger than those: then it passes for a good log.
+//! Timestamps follow the wall clock, so they are usually safe even without recovery. They can
+//! repeat only when the TSO is ahead of the clock, either because the backup is so recent that its
+//! window has not passed yet, or because the clock was set back. A power failure can also make
+//! stores forget their latest timestamps, up to [`Seen::timestamp_bound`]. If the clock is behind
+//! the TSO, timestamps therefore resume above that bound. A backup from before the clock was set
+//! back is detected by the timestamps that stores have persisted since. If the backup is newer than
+//! those timestamps, it cannot be told apart from a current log.
 //!
-//! Stores of the first release can't say what they have seen. The reports of their regions name ids, and teach as well,
-//! also after the learning is over. So does a store that was silent for long.
+//! Stores running the first release cannot report high-water marks. The ids in their region
+//! heartbeats are used instead, even after recovery has finished. Late reports from stores that
+//! were unreachable are applied in the same way.
 //!
-//! Safe points and the kind of data that a cluster holds are learned in the same way: versions that are gone on a store are
-//! gone, and what the first write has decided is decided.
+//! The GC safe point and the key mode are also recovered from the stores, because neither garbage
+//! collection nor the choice of key mode can be undone.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -37,46 +46,49 @@ use crate::{
     safe_point::{GC_WORKER, NEVER},
 };
 
-/// What a scheduler learns from its stores.
+/// The state of id and TSO recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Learning {
     phase: Phase,
-    /// Stores that have said what they have seen.
+    /// The stores that have reported their high-water marks.
     told: BTreeSet<StoreId>,
-    /// What was seen, as far as is known.
+    /// The highest values reported by any store so far.
     heard: Seen,
     lesson: Option<Lesson>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// Everything that stores know comes from here.
+    /// No recovery is needed, because the stores cannot have seen anything that this scheduler has
+    /// not.
     #[default]
     Needless,
-    /// Until then stores are waited for.
+    /// Allocation is blocked until all stores have reported or this deadline passes.
     Waiting(Duration),
-    /// Ids and timestamps are handed out. Who comes late is heard.
+    /// Allocation has resumed. Late reports are still applied.
     Over,
 }
 
-/// What came of learning, for those who read logs.
+/// The outcome of id and TSO recovery, for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lesson {
-    /// Stores have seen what the log does not cover: it is an old copy.
+    /// Whether the stores have seen values that the log does not cover, which means the log is
+    /// stale.
     pub was_behind: bool,
-    /// Stores that have not said in time what they have seen.
+    /// The stores that did not report before the deadline.
     pub silent: Vec<StoreId>,
-    /// Ids go on here.
+    /// The id at which allocation resumes.
     pub next_id: u64,
-    /// Timestamps go on after this one.
+    /// Timestamp allocation resumes after this timestamp.
     pub last_timestamp: TimeStamp,
 }
 
 impl Scheduler {
-    /// From now on ids and timestamps wait for what stores have seen. Whoever starts a scheduler from disk calls this before
-    /// anybody asks it for anything. Where no store is known nothing waits.
+    /// Starts recovery, blocking id and timestamp allocation until the stores have reported. Must
+    /// be called after loading a scheduler from disk and before serving requests. Does not block if
+    /// no stores are registered.
     pub fn learn_from_stores(&mut self, now: Now) {
-        // Nothing was ever handed out: this is a new cluster.
+        // A new cluster has never allocated anything, so there is nothing to recover.
         let is_new = !self.cluster.bootstrapped && self.ids.next() == 1;
         if is_new || mutant!("stores_are_not_asked") {
             return;
@@ -85,22 +97,23 @@ impl Scheduler {
         self.end_learning(now);
     }
 
-    /// What has come of learning since this was last asked.
+    /// Takes the latest recovery outcome, if there is a new one since the last call.
     pub fn take_lesson(&mut self) -> Option<Lesson> {
         self.learning.lesson.take()
     }
 
-    /// A store says what it has seen: whenever it has found this scheduler again. It need not be known here.
+    /// Handles a store's high-water marks, which it reports whenever it reconnects to the
+    /// scheduler. The store need not be registered.
     ///
     /// # Errors
-    /// `Invalid`: nobody can have seen that.
+    /// Returns `Invalid` if the reported id or timestamp is implausibly high.
     pub fn store_has_seen(&mut self, now: Now, store: StoreId, seen: Seen) -> Result<Answer<()>> {
-        // A safe point was a timestamp once.
+        // The safe point is itself an allocated timestamp.
         let timestamp = seen.timestamp.max(seen.safe_point);
         let seen = Seen { timestamp, timestamp_bound: seen.timestamp_bound.max(timestamp), ..seen };
         if id_alloc::LEARNED_MAX < seen.id || !self.oracle.may_follow(seen.timestamp_bound) {
             return Err(Error::invalid(format!(
-                "store {store} has seen id {} and timestamp {}: none of these can go on",
+                "store {store} reported id {} and timestamp {}: at least one is too high to resume allocation from",
                 seen.id, seen.timestamp_bound
             )));
         }
@@ -122,7 +135,7 @@ impl Scheduler {
         Ok(Answer { value: (), after: LogPosition::default() })
     }
 
-    /// A report names a region and its members: their ids are in use.
+    /// Treats the region, peer and store ids in a region heartbeat as allocated.
     pub(crate) fn hear_of_ids(&mut self, region: &Region) {
         if self.learning.phase == Phase::Needless {
             return;
@@ -138,7 +151,8 @@ impl Scheduler {
         }
     }
 
-    /// Refuses to hand out ids and timestamps as long as stores may know of more than the log.
+    /// Returns `Recovering` while the stores may still report ids or timestamps that the log does
+    /// not cover.
     pub(crate) fn check_learned(&self) -> Result<()> {
         match self.learning.phase {
             Phase::Waiting(_) => Err(Error::Learning { again: LogPosition(self.position().0 + 1) }),
@@ -146,7 +160,7 @@ impl Scheduler {
         }
     }
 
-    /// Ends the learning if nobody is waited for any more.
+    /// Finishes recovery if all stores have reported or the deadline has passed.
     pub(crate) fn end_learning(&mut self, now: Now) {
         let Phase::Waiting(until) = self.learning.phase else { return };
         let stores = self.cluster.stores.values().map(|known| &known.store);
@@ -159,16 +173,16 @@ impl Scheduler {
             self.catch_up(silent);
             let bound = self.learning.heard.timestamp_bound;
             if self.oracle.is_ahead_of_clock(now) && self.oracle.last_timestamp() < bound {
-                // Clients may have later ones that no store has seen, of one window at most.
+                // Clients may hold timestamps up to one window beyond what any store has seen.
                 self.begin_timestamps_after(later(bound, TSO_WINDOW));
             }
-            // Whoever waits asks again when this is durable.
+            // Blocked requests retry once this record is durable.
             let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
             self.commit(Record::IdWindow { end });
         }
     }
 
-    /// Draws the conclusions from what was heard.
+    /// Advances the id allocator and the TSO past the reported values, if necessary.
     fn catch_up(&mut self, silent: Vec<StoreId>) {
         let heard = self.learning.heard;
         let was_behind =
@@ -200,7 +214,8 @@ impl Scheduler {
         self.learning.lesson = Some(Lesson { was_behind, silent, next_id, last_timestamp });
     }
 
-    /// Versions below `safe_point` are gone somewhere: nobody may be told that they are still there.
+    /// Raises the GC safe point to one reported by a store. That store may already have deleted
+    /// versions below it, so clients must not read there.
     fn learn_safe_point(&mut self, safe_point: TimeStamp) {
         if safe_point <= self.safe_points.gc || !self.cluster.bootstrapped {
             return;
@@ -214,7 +229,7 @@ impl Scheduler {
     }
 }
 
-/// The timestamp that comes so much after `ts`.
+/// Returns `ts` advanced by the given duration.
 fn later(ts: TimeStamp, by: Duration) -> TimeStamp {
     let by = u64::try_from(by.as_millis()).unwrap_or(u64::MAX);
     TimeStamp(ts.0.saturating_add(by << LOGICAL_BITS))

@@ -1,31 +1,33 @@
-//! The cluster's feature level ([`types::level`]): begun by the first store, raised by an operator, never lowered.
+//! The cluster's feature level ([`types::level`]). The first store sets it, an administrator can
+//! raise it, and it never decreases.
 //!
-//! Which levels the stores know is not recorded: they say it when they join and now and then. One that has said nothing
-//! since the scheduler was started counts as old.
+//! The levels that stores support are not persisted. Each store reports its level when it registers
+//! and periodically afterwards. A store that has not reported since the scheduler started is
+//! assumed to support only the first level.
 
 use types::{FeatureLevel, StoreId};
 
 use crate::{Answer, Error, Record, Result, Scheduler, StoreState};
 
-/// Who knows what.
+/// The cluster's feature level and the level that each store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels {
-    /// The cluster's level: nothing newer is written.
+    /// The cluster's feature level. Nodes do not write formats from a higher level.
     pub cluster: FeatureLevel,
-    /// The newest level that each store knows, with its address; without those that are gone for good.
+    /// The id, address and highest supported level of each store, excluding tombstones.
     pub stores: Vec<(StoreId, String, FeatureLevel)>,
 }
 
 impl Scheduler {
-    /// The cluster's level.
+    /// Returns the cluster's feature level.
     pub fn level(&self) -> FeatureLevel {
         self.cluster.level
     }
 
-    /// The cluster's level, and those that the stores know.
+    /// Returns the cluster's feature level and the level that each store supports.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn levels(&self) -> Result<Answer<Levels>> {
         self.cluster.check_bootstrapped()?;
         let stores = self.cluster.stores.values();
@@ -35,15 +37,17 @@ impl Scheduler {
         Ok(self.cluster_answer(levels))
     }
 
-    /// Raises the cluster's level, for good. Nothing changes if it is there or higher already.
+    /// Irreversibly raises the cluster's feature level. Does nothing if the cluster is already at
+    /// or above `level`.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `LevelNotKnown`, with the stores that don't know it; `Invalid` if this scheduler does not.
+    /// Returns `NotBootstrapped` before bootstrap, `LevelNotSupported` if any store does not
+    /// support the level, and `Invalid` if this scheduler does not.
     pub fn raise_level(&mut self, level: FeatureLevel) -> Result<Answer<()>> {
         let stores = self.levels()?.value.stores;
         if FeatureLevel::NEWEST < level {
             let newest = FeatureLevel::NEWEST;
-            let detail = format!("the newest feature level that this scheduler knows is {newest}");
+            let detail = format!("cannot raise the feature level to {level}: this scheduler supports levels up to {newest}");
             return Err(Error::invalid(detail));
         }
         let too_old = stores.into_iter().filter(|(_, _, knows)| *knows < level);
@@ -56,7 +60,8 @@ impl Scheduler {
         Ok(self.cluster_answer(()))
     }
 
-    /// The cluster has this level from now on, if it has not a higher one and the scheduler knows it.
+    /// Raises the cluster's feature level without checking the stores, capped at the highest level
+    /// this scheduler supports. Never lowers it.
     pub(crate) fn reach_level(&mut self, level: FeatureLevel) {
         let level = level.min(FeatureLevel::NEWEST);
         if self.cluster.level < level {
@@ -64,7 +69,7 @@ impl Scheduler {
         }
     }
 
-    /// Refuses a store whose program does not know the cluster's level.
+    /// Rejects a store that does not support the cluster's feature level.
     pub(crate) fn check_program(&self, id: StoreId, knows: FeatureLevel) -> Result<()> {
         let level = self.cluster.level;
         if knows < level { Err(Error::ProgramTooOld { id, knows, level }) } else { Ok(()) }

@@ -1,48 +1,58 @@
-//! The scheduler: the placement role of a cluster. It knows the stores and the regions, hands out ids and timestamps,
-//! and keeps the safe points. (TiKV calls it PD.)
+//! The scheduler, tinykv's equivalent of TiKV's PD. It tracks stores and regions, allocates ids and
+//! timestamps, stores the GC safe points, and schedules replicas and leaders.
 //!
-//! # The protocol
+//! # Durability
 //!
-//! The state is what a sequence of [`Record`]s makes of an empty one. A request that changes it appends records; only
-//! records change it. The records go to a log ([`storage`]), from which the next start makes the same state again.
+//! The persistent state is the result of applying a sequence of [`Record`]s to an empty state. A
+//! request changes that state only by appending records. The records are written to a log
+//! ([`storage`]), which is replayed on restart.
 //!
-//! Whoever asks may be told only what a crash can't take back. So every answer carries the position in the log that it
-//! rests on ([`Answer::after`]) and is held back until the log is durable up to there. Most answers rest on records
-//! that are durable since long and are not held back at all:
+//! A client must never see state that a crash could roll back. Every response therefore carries the
+//! log position that it depends on ([`Response::after`]), and is held until the log is durable up
+//! to that position. Most responses depend on records that are already durable and do not wait at
+//! all:
 //!
-//! - **Timestamps and ids** come out of windows that were made durable before. Only the first one beyond a window waits.
-//! - **Stores, settings, safe points, keyspaces, the key mode**: an answer rests on the last change of that part.
-//! - **Regions** are hints: a store checks the epoch of every request. Answers rest on the bootstrap alone. But a
-//!   report about a region is acknowledged once all reports before it are durable, so that a client that was told of
-//!   a split finds it here, also after a restart.
-//! - **Refusals** rest on everything before them.
+//! - **Timestamps and ids** are allocated from windows that were persisted in advance. Only an
+//!   allocation beyond the durable window waits.
+//! - **Stores, settings, safe points, keyspaces and the key mode**: a response depends on the last
+//!   change to that part of the state.
+//! - **Regions** are only routing hints, because stores check the epoch of every request. Region
+//!   queries depend only on the bootstrap. However, a region heartbeat or split report is
+//!   acknowledged only once all earlier reports are durable. A client that learns of a split from a
+//!   store therefore finds the new regions here, even after a restart.
+//! - **Errors** depend on all earlier records.
 //!
-//! A log may be an old copy. After a start from disk ids and timestamps therefore wait for what stores have seen
-//! (`learning.rs`).
+//! The log may have been restored from an old backup. After a start from disk, id and timestamp
+//! allocation therefore waits until the stores have reported the highest values they have seen (see
+//! `id_tso_recovery.rs`).
 //!
-//! What reports bring and lose quickly (sizes, flows, heartbeats) is not recorded.
+//! Short-lived heartbeat data (sizes, traffic, heartbeat times) is not persisted.
 //!
 //! # Placement
 //!
-//! Stores and the leaders of regions report how they are, and are told what to do ([`Order`]). Reports and orders may
-//! come late, twice or not at all. What is to be done is decided by pure functions of a picture of the cluster:
+//! Stores and region leaders send heartbeats, and the scheduler sends operator steps to region
+//! leaders ([`DispatchedStep`]). Both may be delayed, duplicated or lost. Scheduling decisions are
+//! pure functions of a cluster view:
 //!
 //! ```text
-//!  reports ──▶ cluster/ ──picture──▶ checker/, balance/ ──plan──▶ operator/ ──order──▶ the region's leader
-//!                 ▲                                                   │ a step is done when a report shows it
-//!                 └───────────────────────────────────────────────────┘
+//!  heartbeats ──▶ cluster/ ──view──▶ checker/, balance/ ──plan──▶ operator/ ──step──▶ region leader
+//!                     ▲                                               │ a step is finished once a heartbeat shows its effect
+//!                     └───────────────────────────────────────────────┘
 //! ```
 //!
-//! [`Scheduler::tick`] turns that wheel (`placement.rs`); the step of an operator is the answer to a heartbeat, and is
-//! pushed again when the leader is silent. Operators are not recorded: after a restart the checkers see what is left
-//! half done.
+//! [`Scheduler::tick`] drives this loop (see `placement.rs`). An operator's current step is sent in
+//! the region heartbeat response, and is pushed again if no heartbeat arrives. Operators are not
+//! persisted. After a restart, the checkers detect any half-finished change.
 //!
 //! # Core and shell
 //!
-//! [`Scheduler`] is a core: it has no clock, thread, randomness or I/O. Time comes in with the request ([`Now`]),
-//! records go out through [`Scheduler::take_outbox`]. [`group::Replicated`] is the core around it: with several members
-//! the log is a Raft log, and "durable" means "on a quorum". [`SchedulerHandle`] is the shell of a process: a mutex
-//! around the core, a thread that writes and syncs the log for all who wait, and futures for those who wait.
+//! [`Scheduler`] is a pure state machine (a core) with no clock, threads, system randomness or I/O.
+//! The caller passes the time with each request ([`Now`]) and collects new records with
+//! [`Scheduler::take_outbox`]. [`group::Replicated`] is a second core that wraps it. With several
+//! scheduler members the log is a Raft log, and "durable" means "persisted on a quorum".
+//! [`SchedulerHandle`] is the I/O driver (the shell). It holds the core behind a mutex, runs a
+//! thread that writes and fsyncs the log in batches, and returns futures for responses that have to
+//! wait.
 #![forbid(unsafe_code)]
 
 mod balance;
@@ -101,25 +111,25 @@ pub use split::SplitIds;
 pub use tso::Correction;
 pub use types::KeyspaceState;
 
-/// The time, as a core is told it.
+/// The current time, as passed to a core by its caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Since some fixed moment of this process; never goes back.
+    /// Monotonic time since an arbitrary point in the life of this process.
     pub monotonic: Duration,
-    /// Milliseconds since 1970 by the clock on the wall, which may jump in both directions.
+    /// Wall-clock time in milliseconds since the Unix epoch. It may jump forwards or backwards.
     pub wall_ms: u64,
 }
 
-/// How many records lie in the log before a point of it, since the cluster was created.
+/// A position in the log, counted in records since the cluster was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(pub u64);
 
-/// An answer, and what must be durable before anybody may see it.
+/// A response, with the log position that must be durable before the response is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use = "an answer is held back until the log is durable up to `after`"]
+#[must_use = "a response must not be sent until the log is durable up to `after`"]
 pub struct Answer<T> {
-    /// The answer.
+    /// The response payload.
     pub value: T,
-    /// The point of the log that it rests on.
+    /// The log position that must be durable before `value` is sent.
     pub after: LogPosition,
 }

@@ -1,10 +1,12 @@
-//! Placement: what the scheduler does about the cluster on its own, as time passes.
+//! The scheduling loop, equivalent to PD's coordinator.
 //!
-//! Every [`PATROL_INTERVAL`](limits::PATROL_INTERVAL) a tick looks after the operators that are running, checks the
-//! next regions in key order, lets the balancers try, and looks whether stores on their way out are empty. All of that
-//! is bounded, and each decision is a function of the picture at that moment.
+//! Every [`PATROL_INTERVAL`](limits::PATROL_INTERVAL), a tick updates the running operators, checks
+//! the next batch of regions in key order, runs the balancers, and turns empty offline stores into
+//! tombstones. The work per tick is bounded, and each decision is a function of the current cluster
+//! view.
 //!
-//! After a start nothing is decided before most regions have reported: the log knows where they were, not how they are.
+//! After a restart, scheduling waits until most regions have sent a heartbeat, because the log
+//! contains their peers but not their health or size.
 
 use std::time::Duration;
 
@@ -20,31 +22,32 @@ use crate::{
     operator::{Cause, Change, Class, Draft, Operator, Operators, Plan, Priority, build},
 };
 
-/// How often it is checked whether a store on its way out is empty.
+/// How often to check whether offline stores are empty and can become tombstones.
 const BURY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many moves a balancer may begin in one tick.
+/// The maximum number of operators that each balancer creates per tick.
 const MOVES_PER_TICK: usize = 4;
 
-/// What placement remembers between ticks. None of it is recorded.
+/// In-memory scheduling state that is kept between ticks. It is not persisted.
 #[derive(Debug)]
 pub(crate) struct Placement {
     config: ScheduleConfig,
     rng: Rng,
     pub(crate) operators: Operators,
-    /// The time of the last tick; reports count as coming then.
+    /// The time of the last tick, which is also used as the arrival time of region heartbeats.
     now: Duration,
-    /// Most regions have reported.
+    /// Whether enough regions have sent a heartbeat for scheduling to start.
     is_prepared: bool,
     next_patrol: Duration,
     next_bury: Duration,
-    /// Where the patrol goes on.
+    /// The key at which the next patrol resumes.
     cursor: Bytes,
     leader_pace: Pace,
     region_pace: Pace,
 }
 
-/// How often a balancer tries: less and less while it finds nothing.
+/// The interval between balancer runs, which grows exponentially while the balancer finds nothing
+/// to move.
 #[derive(Clone, Copy, Debug, Default)]
 struct Pace {
     interval: Duration,
@@ -83,40 +86,43 @@ impl Placement {
         self.now
     }
 
-    /// The next patrol looks whether stores on their way out are empty.
+    /// Makes the next patrol check for empty offline stores.
     pub(crate) fn look_for_empty_stores(&mut self) {
         self.next_bury = self.now;
     }
 }
 
 impl Scheduler {
-    /// Sets what the settings of placement are from now on.
+    /// Replaces the scheduling configuration.
     pub fn set_schedule_config(&mut self, config: ScheduleConfig) {
         self.placement.config = config;
     }
 
-    /// The settings of placement.
+    /// Returns the scheduling configuration.
     pub fn schedule_config(&self) -> &ScheduleConfig {
         &self.placement.config
     }
 
-    /// Sets the generator from which choices among equals are drawn. Without it they follow from the cluster id.
+    /// Sets the random number generator used to break ties. The default one is seeded with the
+    /// cluster id.
     pub fn set_rng(&mut self, rng: Rng) {
         self.placement.rng = rng;
     }
 
-    /// Takes the orders that leaders are to be sent without having reported. Whoever owns the scheduler calls this
-    /// after each [`tick`](Scheduler::tick) and sends each order to the leader's store. Orders may be lost: what is
-    /// not done is asked for again.
+    /// Takes the operator steps to push to region leaders without waiting for a heartbeat. The
+    /// caller must call this after each [`tick`](Scheduler::tick) and send each step to the
+    /// leader's store. Delivery may fail, since unfinished steps are sent again.
     pub fn take_orders(&mut self) -> Answer<Vec<Order>> {
         let outbox = self.placement.operators.take_orders();
         Answer { value: outbox.orders.into_values().collect(), after: outbox.after }
     }
 
-    /// What is being done to a region, or what was done in the last [`OPERATOR_RECORD_TTL`](limits::OPERATOR_RECORD_TTL).
+    /// Returns the region's running operator, or one that finished within
+    /// [`OPERATOR_RECORD_TTL`](limits::OPERATOR_RECORD_TTL).
     ///
     /// # Errors
-    /// `NotBootstrapped`, `OperatorNotFound`.
+    /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if there is no such
+    /// operator.
     pub fn operator(&self, region: RegionId) -> Result<Answer<OperatorInfo>> {
         self.cluster.check_bootstrapped()?;
         let info = self.placement.operators.info(region);
@@ -124,18 +130,20 @@ impl Scheduler {
         Ok(Answer { value, after: LogPosition::default() })
     }
 
-    /// Everything that is being done, by region.
+    /// Returns all running operators, ordered by region id.
     pub fn operators(&self) -> Answer<Vec<OperatorInfo>> {
         let running = self.placement.operators.running();
         let value = running.filter_map(|operator| self.placement.operators.info(operator.region));
         Answer { value: value.collect(), after: LogPosition::default() }
     }
 
-    /// Somebody wants a region changed. It takes the place of what the scheduler does to that region on its own.
+    /// Adds an admin operator for a region, replacing any lower-priority operator that is running
+    /// on it.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `KeyTooLarge` of a key to split at; `Invalid` if there is no such region, if the change makes no
-    /// sense for it, or if something as urgent is being done to it.
+    /// Returns `NotBootstrapped` before bootstrap, and `KeyTooLarge` if a split key is too large.
+    /// Returns `Invalid` if the region does not exist, the change does not apply to it, or it
+    /// already has an operator of equal or higher priority.
     pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Answer<()>> {
         self.cluster.check_bootstrapped()?;
         if self.cluster.regions.get(region).is_none() {
@@ -157,24 +165,26 @@ impl Scheduler {
         let plan = Plan { region, desc, cause, priority, change };
         if !self.placement.operators.may_begin(region, priority) {
             return Err(Error::invalid(format!(
-                "something as urgent is being done to region {region}"
+                "cannot add operator {desc}: region {region} already has an operator of equal or higher priority"
             )));
         }
         if !self.carry_out(&plan) {
-            return Err(Error::invalid(format!("region {region} can't be changed like that")));
+            return Err(Error::invalid(format!("cannot add operator {desc}: the change cannot be applied to region {region}")));
         }
-        // It is judged at once: by a store that is not there, for example, it is over before it begins.
+        // The first step is checked immediately, so the operator may already be cancelled, for
+        // example because the target store does not exist.
         match self.placement.operators.info(region).map(|info| info.status) {
-            Some(Status::Canceled(why)) => Err(Error::invalid(format!("region {region}: {why}"))),
+            Some(Status::Canceled(why)) => Err(Error::invalid(format!("operator for region {region} was cancelled: {why}"))),
             _ => Ok(Answer { value: (), after: LogPosition::default() }),
         }
     }
 
-    /// Somebody wants it to end that something is being done to a region. What is done already stays, and the checkers
-    /// tidy up what it leaves.
+    /// Cancels the region's running operator. Finished steps are not rolled back. The checkers
+    /// clean up any intermediate state.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `OperatorNotFound` if nothing is being done to the region.
+    /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if the region has no
+    /// running operator.
     pub fn cancel_operator(&mut self, region: RegionId) -> Result<Answer<()>> {
         self.cluster.check_bootstrapped()?;
         match self.placement.operators.cancel(region, self.placement.now) {
@@ -191,16 +201,18 @@ impl Scheduler {
         Picture::new(&self.cluster, &self.placement.operators, self.health())
     }
 
-    /// What the leader that has just reported is to be asked, and what must be durable before.
+    /// Returns the operator step to send in a region's heartbeat response, and the log position
+    /// that must be durable first.
     pub(crate) fn next_order(&mut self, region: RegionId) -> Option<(Order, LogPosition)> {
         let Placement { config, now, operators, .. } = &mut self.placement;
-        // Mostly nothing is being done to it.
+        // Fast path: most regions have no operator.
         operators.get(region)?;
         let health = self.cluster.health(config, *now);
         operators.on_report(self.cluster.regions.get(region)?, &health, *now)
     }
 
-    /// Tells what time it is. What is known by the first time counts as heard of then.
+    /// Sets the current time for scheduling. Stores and regions that are already known at the first
+    /// call are treated as last seen at that time.
     pub(crate) fn set_placement_time(&mut self, now: Duration) {
         self.placement.now = now;
         if self.cluster.began.is_none() {
@@ -212,7 +224,7 @@ impl Scheduler {
         }
     }
 
-    /// Lets time pass for placement.
+    /// Runs one iteration of the scheduling loop, if one is due.
     pub(crate) fn tick_placement(&mut self, now: Duration) {
         self.set_placement_time(now);
         if !self.cluster.bootstrapped || now < self.placement.next_patrol {
@@ -235,14 +247,15 @@ impl Scheduler {
         }
     }
 
-    /// Whether regions that have not reported since the start are not waited for any longer.
+    /// Returns whether `prepare_timeout` has elapsed since startup.
     fn has_waited(&self) -> bool {
         let now = self.placement.now;
         let since_start = now.saturating_sub(self.cluster.began.unwrap_or(now));
         self.placement.config.prepare_timeout <= since_start
     }
 
-    /// Whether enough regions have reported to decide anything: four of five, of all and on each store that is up.
+    /// Returns whether scheduling can start. This requires heartbeats from 80% of regions, both
+    /// overall and on each store that is up, unless `prepare_timeout` has elapsed.
     fn is_prepared(&mut self) -> bool {
         if self.placement.is_prepared {
             return true;
@@ -261,7 +274,7 @@ impl Scheduler {
         is_prepared
     }
 
-    /// Checks the next regions in key order.
+    /// Runs the checkers on the next batch of regions in key order.
     fn patrol(&mut self) {
         let mut plans = Vec::new();
         let mut next = None;
@@ -287,7 +300,8 @@ impl Scheduler {
             if !self.has_room_for(Class::Repair) {
                 break;
             }
-            // What was begun since weighs on the stores: look again.
+            // Check again, because operators started earlier in this loop have changed the store
+            // loads.
             let plan = {
                 let region = self.cluster.regions.get(planned.region);
                 region.and_then(|region| checker::check(&self.picture(), region))
@@ -300,7 +314,8 @@ impl Scheduler {
 
     fn balance(&mut self) {
         let (now, regions) = (self.placement.now, &self.cluster.regions);
-        // A region that has not reported has no size, and stores that hold such seem to be emptier than they are.
+        // A region's size is unknown until its first heartbeat, which makes its stores appear
+        // emptier than they are.
         if regions.reported() < regions.len() && !self.has_waited() {
             return;
         }
@@ -314,7 +329,8 @@ impl Scheduler {
         }
     }
 
-    /// Lets a balancer find moves; says whether it found any.
+    /// Runs a balancer and starts operators for the moves it finds. Returns whether any operator
+    /// was started.
     fn begin_moves(&mut self, class: Class) -> bool {
         let mut begun = 0;
         while begun < MOVES_PER_TICK && self.has_room_for(class) {
@@ -322,7 +338,7 @@ impl Scheduler {
             let plan = match class {
                 Class::MoveLeaders => balance_leader(&self.picture(), &mut rng),
                 Class::MovePeers => balance_region(&self.picture(), &mut rng),
-                Class::Repair | Class::Admin => unreachable!("balancers move peers and leaders"),
+                Class::Repair | Class::Admin => unreachable!("not a balancer operator class"),
             };
             self.placement.rng = rng;
             match plan {
@@ -337,7 +353,7 @@ impl Scheduler {
         self.placement.operators.has_room_for(class, &self.placement.config)
     }
 
-    /// Makes an operator of a plan, and says whether it has begun.
+    /// Builds an operator from a plan and starts it. Returns whether it was started.
     fn carry_out(&mut self, plan: &Plan) -> bool {
         let Some(region) = self.cluster.regions.get(plan.region).cloned() else { return false };
         if !self.placement.operators.may_begin(plan.region, plan.priority) {
@@ -360,7 +376,7 @@ impl Scheduler {
         true
     }
 
-    /// Stores on their way out that hold nothing any more are gone for good.
+    /// Turns offline stores that have no peers left into tombstones.
     fn bury_empty_stores(&mut self) {
         let picture = self.picture();
         let leaving: Vec<Store> = self
@@ -371,7 +387,8 @@ impl Scheduler {
             .filter(|known| is_empty(&picture, known) || mutant!("stores_are_buried_alive"))
             .map(|known| known.store.clone())
             .collect();
-        // While there are holes, somebody may hold what we have not heard of.
+        // If the region tree has gaps, an offline store may hold a region that has not been
+        // reported yet.
         if leaving.is_empty() || !self.cluster.regions.is_complete() {
             return;
         }
@@ -381,8 +398,8 @@ impl Scheduler {
     }
 }
 
-/// Whether a store holds nothing and will get nothing, by what the regions say and, unless it is silent, by what it says
-/// itself.
+/// Returns whether a store has no peers and no operator is adding one. The store's own heartbeat
+/// must also report zero regions, unless the store is disconnected.
 fn is_empty(picture: &Picture<'_>, known: &KnownStore) -> bool {
     let id = known.store.id;
     let says_so = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);
@@ -433,6 +450,6 @@ mod tests {
             let begun = scheduler.operator(RegionId(REGIONS));
             begun.is_ok_and(|operator| operator.value.desc == "make-up-replica")
         });
-        assert!(begun.is_some(), "the last region is not looked at within eight seconds");
+        assert!(begun.is_some(), "the patrol should reach the last region within eight seconds");
     }
 }

@@ -1,8 +1,9 @@
-//! Records: what the scheduler remembers over a restart, as a sequence of facts.
+//! Log records, which make up the scheduler's persistent state.
 //!
-//! The state is what the records make of an empty one ([`Scheduler::recover`](crate::Scheduler::recover)); a snapshot
-//! is a short sequence of records that makes the same state. Hence one encoding, for log and snapshot alike, described
-//! in docs/formats.md and pinned by golden bytes below.
+//! The state is rebuilt by applying records to an empty state
+//! ([`Scheduler::recover`](crate::Scheduler::recover)). A snapshot is a compacted sequence of
+//! records that produces the same state, so the log and snapshots share one encoding. The encoding
+//! is described in docs/formats.md and pinned by the golden tests below.
 
 use types::{
     ApiMode, Bytes, ClusterId, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region,
@@ -16,98 +17,102 @@ use crate::{
     tso::Correction,
 };
 
-/// One fact.
+/// A single change to the scheduler's persistent state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The cluster exists. Always the first record, and only once.
+    /// Creates the cluster. This is always the first record and occurs exactly once.
     Created {
-        /// Its id.
+        /// The cluster id.
         cluster_id: ClusterId,
-        /// Which commands it takes.
+        /// The cluster's API mode.
         api_mode: ApiMode,
     },
-    /// The first store has joined. That store and the first regions follow.
+    /// Marks the cluster as bootstrapped. Followed by records for the first store and the initial
+    /// regions.
     Bootstrapped,
-    /// A store says something new of itself.
+    /// Adds a store or updates its metadata.
     StorePut(Store),
-    /// A region has a new range, epoch, peers or leader. What it overlaps is gone.
+    /// Adds a region or updates its range, epoch, peers or leader. Removes any regions that it
+    /// overlaps.
     RegionPut {
-        /// The region.
+        /// The region metadata.
         region: Region,
-        /// Its leader, if known.
+        /// The region's leader, if known.
         leader: Option<Peer>,
     },
-    /// The cluster has new settings.
+    /// Replaces the cluster configuration.
     ConfigPut(ClusterConfig),
-    /// The first write decided what the cluster holds.
+    /// Pins the key mode (raw or transactional), as determined by the first write.
     KeyModeLatched(KeyMode),
-    /// Ids below `end` may have been handed out.
+    /// Extends the id window. Ids below `end` may have been allocated.
     IdWindow {
-        /// The first id that was not.
+        /// The exclusive end of the window.
         end: u64,
     },
-    /// Timestamps of milliseconds before `end_ms` may have been handed out.
+    /// Extends the TSO window. Timestamps with a physical time below `end_ms` may have been
+    /// allocated.
     TsoWindow {
-        /// The first millisecond of which none was.
+        /// The exclusive end of the window, in Unix milliseconds.
         end_ms: u64,
     },
-    /// Versions that no read at or after this timestamp needs may go.
+    /// Advances the GC safe point.
     GcSafePoint(TimeStamp),
-    /// A service wants to keep what comes after `safe_point`.
+    /// Adds or updates a service safe point.
     ServiceSafePointPut {
-        /// Which service.
+        /// The service id.
         service: Bytes,
-        /// Its safe point.
+        /// The timestamp that GC must not advance past.
         safe_point: TimeStamp,
-        /// The last second (since 1970) in which it counts.
+        /// The last Unix second in which the service safe point is valid.
         expires_at: u64,
     },
-    /// A service has let go, or its wish has expired.
+    /// Deletes a service safe point that was removed or has expired.
     ServiceSafePointRemoved {
-        /// Which service.
+        /// The service id.
         service: Bytes,
     },
-    /// Of a store that is gone for good nothing but its id is kept.
+    /// Purges a tombstone store's metadata, keeping only its id.
     StoreForgotten {
-        /// Which store.
+        /// The id of the purged store.
         store: StoreId,
     },
-    /// Somebody has changed a setting of placement.
+    /// Changes a scheduling setting.
     SettingPut {
-        /// Its name.
+        /// The name of the setting.
         name: String,
-        /// What it is since, as the owner of the scheduler writes it.
+        /// The new value. The core treats it as an opaque string.
         value: String,
     },
-    /// The cluster has a higher feature level.
+    /// Raises the cluster's feature level.
     LevelRaised(FeatureLevel),
-    /// A store's data have a new incarnation, and older ones are copies.
+    /// Sets the latest incarnation of a store's data directory. Directories with an older
+    /// incarnation are stale copies.
     StoreIncarnation {
-        /// Which store.
+        /// The store id.
         store: StoreId,
         /// See [`types::Incarnation`].
         counter: u64,
         /// See [`types::Incarnation`].
         number: u64,
     },
-    /// Timestamps follow a clock that was set forward.
+    /// Records that the TSO has caught up with a forward jump of the wall clock.
     ClockFollowed(Correction),
-    /// The scheduler has a member, or that is somewhere else now.
+    /// Adds a scheduler member or updates its address.
     MemberPut(Member),
-    /// A member has left. Its id is never used again.
+    /// Removes a scheduler member. Its id is never reused.
     MemberRemoved {
-        /// Which one.
+        /// The id of the removed member.
         id: u64,
     },
-    /// There is a new keyspace, or an old one has another state.
+    /// Creates a keyspace or changes its state.
     KeyspacePut(Keyspace),
-    /// The first store of a cluster that was created without an API mode has chosen one. Snapshots never contain this
-    /// record: they carry the chosen mode in `Created`.
+    /// Sets the API mode of a cluster that was created without one, as chosen by the first store.
+    /// Snapshots never contain this record, because they store the chosen mode in `Created`.
     ApiModeChosen(ApiMode),
 }
 
 impl Record {
-    /// Appends the record to `out`.
+    /// Encodes the record and appends it to `out`.
     pub fn encode_into(&self, out: &mut Writer) {
         match self {
             Record::Created { cluster_id, api_mode } => {
@@ -167,10 +172,10 @@ impl Record {
         }
     }
 
-    /// Reads the record at the front of `bytes`.
+    /// Decodes the next record from `bytes`.
     ///
     /// # Errors
-    /// The bytes are not those of a record.
+    /// Returns an error if the input is truncated, invalid, or was written by a newer version.
     pub fn decode(bytes: &mut Reader<'_>) -> Result<Record, DecodeError> {
         Ok(match bytes.u8()? {
             1 => Record::Created {
@@ -227,7 +232,7 @@ impl Record {
 fn put_region(out: &mut Writer, region: &Region, leader: Option<&Peer>) {
     out.u64(region.id.0).bytes(&region.range.start).bytes(&region.range.end);
     out.u64(region.epoch.conf_ver).u64(region.epoch.version);
-    out.u32(u32::try_from(region.peers.len()).expect("the peers of a region fit into a message"));
+    out.u32(u32::try_from(region.peers.len()).expect("peer count should fit in a u32"));
     region.peers.iter().for_each(|peer| put_peer(out, peer));
     out.u8(u8::from(leader.is_some()));
     if let Some(leader) = leader {
@@ -243,7 +248,7 @@ fn get_region(bytes: &mut Reader<'_>) -> Result<(Region, Option<Peer>), DecodeEr
     let leader = match bytes.u8()? {
         0 => None,
         1 => Some(get_peer(bytes)?),
-        _ => return Err(DecodeError::Invalid("mark of a leader")),
+        _ => return Err(DecodeError::Invalid("leader flag")),
     };
     Ok((Region { id, range, epoch, peers }, leader))
 }
@@ -256,14 +261,14 @@ fn get_peer(bytes: &mut Reader<'_>) -> Result<Peer, DecodeError> {
     Ok(Peer {
         id: PeerId(bytes.u64()?),
         store_id: StoreId(bytes.u64()?),
-        role: PeerRole::from_byte(bytes.u8()?).ok_or(DecodeError::Invalid("role of a peer"))?,
+        role: PeerRole::from_byte(bytes.u8()?).ok_or(DecodeError::Invalid("peer role"))?,
     })
 }
 
 fn put_keyspace(out: &mut Writer, keyspace: &Keyspace) {
     let Keyspace { id, name, state, created_at, state_changed_at, config } = keyspace;
     out.u32(*id).bytes(name.as_bytes()).u8(state.to_byte()).u64(*created_at).u64(*state_changed_at);
-    out.u32(u32::try_from(config.len()).expect("the config of a keyspace is small"));
+    out.u32(u32::try_from(config.len()).expect("keyspace config length should fit in a u32"));
     for (name, value) in config {
         out.bytes(name.as_bytes()).bytes(value.as_bytes());
     }
@@ -272,7 +277,7 @@ fn put_keyspace(out: &mut Writer, keyspace: &Keyspace) {
 fn get_keyspace(bytes: &mut Reader<'_>) -> Result<Keyspace, DecodeError> {
     let (id, name) = (bytes.u32()?, bytes.text()?);
     let state = KeyspaceState::from_byte(bytes.u8()?);
-    let state = state.ok_or(DecodeError::Invalid("state of a keyspace"))?;
+    let state = state.ok_or(DecodeError::Invalid("keyspace state"))?;
     let (created_at, state_changed_at) = (bytes.u64()?, bytes.u64()?);
     let config = (0..bytes.u32()?).map(|_| Ok((bytes.text()?, bytes.text()?)));
     let config = config.collect::<Result<_, DecodeError>>()?;
@@ -325,8 +330,9 @@ mod tests {
         }
     }
 
-    /// Every kind of record with its bytes, numbers in hex and text in quotes. They are on people's disks: a test that
-    /// fails here wants a new kind of record, not new bytes.
+    /// Returns every record type with its expected encoding, with numbers in hex and strings in
+    /// quotes. Existing clusters have these bytes on disk, so add a new record type instead of
+    /// changing an encoding.
     fn golden() -> Vec<(Record, &'static str)> {
         vec![
             (
@@ -429,7 +435,7 @@ mod tests {
             for cut in 0..whole.len() {
                 assert!(
                     Record::decode(&mut Reader::new(&whole[..cut])).is_err(),
-                    "{record:?} cut at {cut}"
+                    "{record:?} truncated to {cut} bytes"
                 );
             }
             for i in 0..whole.len() {

@@ -1,12 +1,15 @@
-//! Safe points: how far back readers may still look, and who says so.
+//! The GC safe point and service safe points.
 //!
-//! Two things that clients keep apart, and so do we. The *GC safe point* is what stores act on: versions that no read
-//! at or after it needs may go. It only grows. A *service safe point* is a service's wish that nothing after it goes: a
-//! backup or a changefeed renews its wish before it expires, and whoever advances the GC safe point first asks for the
-//! smallest wish. The service `gc_worker`, which is that somebody, has a wish that never expires; it exists from the
-//! beginning, at 0.
+//! Stores act on the *GC safe point*: they may delete MVCC versions that are not visible at or
+//! after it. It never decreases.
 //!
-//! A wish below the smallest one is refused: those versions may be gone already.
+//! A *service safe point* keeps GC from advancing past a timestamp. A service such as a backup or
+//! changefeed registers one and renews it before its TTL expires. The GC worker fetches the minimum
+//! service safe point before it advances the GC safe point. Its own entry, `gc_worker`, always
+//! exists, starts at 0 and never expires.
+//!
+//! A service safe point below the current minimum is ignored, because those versions may already
+//! have been deleted.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,37 +17,39 @@ use types::{Bytes, TimeStamp};
 
 use crate::last_backup::LAST_BACKUP;
 
-/// The service that advances the GC safe point.
+/// The service id of the GC worker, which advances the GC safe point.
 pub(crate) const GC_WORKER: &[u8] = b"gc_worker";
 
-/// The second at which what never expires expires: the wire's largest number.
+/// The expiry time of entries that never expire. This is the largest value that the wire format can
+/// represent.
 pub(crate) const NEVER: u64 = i64::MAX.cast_unsigned();
 
-/// The smallest service safe point.
+/// A service safe point, as returned to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSafePoint {
-    /// Whose it is.
+    /// The service id.
     pub service: Bytes,
-    /// The safe point.
+    /// The timestamp that GC must not advance past.
     pub safe_point: TimeStamp,
-    /// In how many seconds it expires.
+    /// The remaining TTL in seconds.
     pub ttl_seconds: i64,
 }
 
-/// The safe points.
+/// The GC safe point and all service safe points.
 #[derive(Clone, Debug)]
 pub(crate) struct SafePoints {
     pub(crate) gc: TimeStamp,
     pub(crate) services: BTreeMap<Bytes, Wish>,
-    /// A moment of this process, and which millisecond since 1970 it counts as; `None`: nobody has asked since the start.
+    /// The reference point for TTL expiry: a monotonic time and the corresponding Unix time in
+    /// milliseconds. Set on first use after startup.
     pub(crate) began: Option<(Duration, u64)>,
 }
 
-/// A service safe point.
+/// A stored service safe point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wish {
     pub(crate) safe_point: TimeStamp,
-    /// The last second (since 1970) in which it counts.
+    /// The last Unix second in which the entry is valid.
     pub(crate) expires_at: u64,
 }
 
@@ -60,25 +65,26 @@ impl Default for SafePoints {
 }
 
 impl SafePoints {
-    /// The smallest wish; of several, that of the first service by name.
+    /// Returns the minimum unexpired service safe point. Ties are broken by service id.
     pub(crate) fn smallest(&self, now_seconds: u64) -> ServiceSafePoint {
         self.alive(now_seconds)
             .min_by_key(|wish| wish.safe_point)
-            .expect("gc_worker never expires and is never removed")
+            .expect("the gc_worker service safe point should always exist")
     }
 
-    /// From when on transactions may read. What is gone can't be read, whatever anybody wishes.
+    /// Returns the txn safe point. It is never below the GC safe point, since older versions may
+    /// have been deleted.
     pub(crate) fn txn(&self, now_seconds: u64) -> TimeStamp {
         self.smallest(now_seconds).safe_point.max(self.gc)
     }
 
-    /// The wishes of all services but `gc_worker`.
+    /// Returns the GC barriers, i.e. all unexpired service safe points except `gc_worker`.
     pub(crate) fn barriers(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
         self.alive(now_seconds).filter(|wish| wish.service != GC_WORKER)
     }
 
-    /// The wishes that have not expired, by the names of their services. Older clients move the GC safe point alone:
-    /// `gc_worker` follows.
+    /// Returns the unexpired service safe points, ordered by service id. Older clients advance only
+    /// the GC safe point, so `gc_worker` is reported as at least that value.
     fn alive(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
         let alive = self.wishes().filter(move |(_, wish)| now_seconds <= wish.expires_at);
         alive.map(move |(service, wish)| ServiceSafePoint {
@@ -91,12 +97,12 @@ impl SafePoints {
         })
     }
 
-    /// All entries except the time of the last backup, which is stored among them.
+    /// Returns all entries except the one that stores the last backup time.
     fn wishes(&self) -> impl Iterator<Item = (&Bytes, &Wish)> {
         self.services.iter().filter(|(service, _)| *service != LAST_BACKUP)
     }
 
-    /// The services whose wishes have expired.
+    /// Returns the ids of the services whose safe points have expired.
     pub(crate) fn expired(&self, now_seconds: u64) -> Vec<Bytes> {
         let expired = self.wishes().filter(|(_, wish)| wish.expires_at < now_seconds);
         expired.map(|(service, _)| service.clone()).collect()

@@ -1,4 +1,5 @@
-//! The core: one method per request. The crate's documentation says what an [`Answer`] is.
+//! The scheduler core, with one method per request type. See the crate documentation for when a
+//! [`Response`] may be sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,46 +26,50 @@ use crate::{
     tso::{self, Correction, Oracle},
 };
 
-/// The state of the scheduler and the requests that it takes.
+/// The scheduler's state machine.
 #[derive(Debug)]
 pub struct Scheduler {
     cluster_id: ClusterId,
     api_mode: ApiMode,
     pub(crate) cluster: Cluster,
-    /// What is done about the cluster, which a restart forgets.
+    /// In-memory scheduling state, which is lost on restart.
     pub(crate) placement: Placement,
     pub(crate) ids: IdAllocator,
     pub(crate) oracle: Oracle,
-    /// What stores have seen. Not recorded: after each start they are asked anew.
+    /// The state of id and TSO recovery. It is not persisted, since the stores report again after
+    /// every restart.
     pub(crate) learning: Learning,
     pub(crate) safe_points: SafePoints,
     pub(crate) keyspaces: Keyspaces,
     settings: BTreeMap<String, String>,
-    /// Who takes part in the scheduler's group; nobody as long as there never was one.
+    /// The members of the scheduler group. Empty if the scheduler has always run standalone.
     members: BTreeMap<u64, Member>,
-    /// Those that have left.
+    /// The ids of removed members.
     gone_members: BTreeSet<u64>,
-    /// Records that nobody has taken to the log yet.
+    /// Records that the caller has not yet taken to write to the log.
     outbox: Vec<Record>,
-    /// The end of the log, the outbox included.
+    /// The end of the log, including the records in the outbox.
     position: LogPosition,
     pub(crate) rests_on: Dependencies,
 }
 
-/// The last change of each part of the state.
+/// The log position of the last change to each part of the state.
 #[derive(Debug, Default)]
 pub(crate) struct Dependencies {
     bootstrap: LogPosition,
-    /// Stores, settings, keyspaces and key mode, which change seldom enough to be one part.
+    /// Covers stores, settings, keyspaces and the key mode, which change rarely enough to share one
+    /// position.
     pub(crate) cluster: LogPosition,
-    /// For acknowledgements of reports; questions about regions rest on `bootstrap`.
+    /// Used to acknowledge region heartbeats and split reports. Region queries depend on
+    /// `bootstrap` instead.
     pub(crate) regions: LogPosition,
     pub(crate) safe_points: LogPosition,
     ids: Windows,
     timestamps: Windows,
 }
 
-/// The last two windows of a sequence: the newest may not be durable yet, while the one before serves requests.
+/// The end and log position of the last two id or TSO windows. Requests are served from the older
+/// window while the newest one is being persisted.
 #[derive(Debug, Default)]
 struct Windows {
     older: (u64, LogPosition),
@@ -77,15 +82,16 @@ impl Windows {
         self.newest = (end, position);
     }
 
-    /// What must be durable before `value` may be handed out.
+    /// Returns the log position that must be durable before `value` is sent to a client.
     fn covering(&self, value: u64) -> LogPosition {
-        assert!(value < self.newest.0, "nothing is handed out beyond the window");
+        assert!(value < self.newest.0, "allocated value must be within the window");
         if value < self.older.0 { self.older.1 } else { self.newest.1 }
     }
 }
 
 impl Scheduler {
-    /// The scheduler of a new cluster. Its first record is part of every snapshot and not in the outbox.
+    /// Creates the scheduler of a new cluster. The `Created` record is not put in the outbox, since
+    /// every snapshot includes it.
     pub fn new(cluster_id: ClusterId, api_mode: ApiMode) -> Scheduler {
         Scheduler {
             cluster_id,
@@ -106,18 +112,18 @@ impl Scheduler {
         }
     }
 
-    /// The state that `records` make: those of a snapshot, and those of the log after it. `position` is the end of
-    /// that log; everything up to there counts as durable.
+    /// Rebuilds the state from the records of a snapshot followed by those of the log. `position`
+    /// is the end of the log, and everything up to it is considered durable.
     ///
     /// # Errors
-    /// The records contradict each other; says how.
+    /// Returns a description of the problem if the records are inconsistent.
     pub fn recover(
         records: impl IntoIterator<Item = Record>,
         position: LogPosition,
-    ) -> Result<Scheduler, &'static str> {
+    ) -> Result<Scheduler, String> {
         let mut records = records.into_iter();
         let Some(Record::Created { cluster_id, api_mode }) = records.next() else {
-            return Err("the first record does not create a cluster");
+            return Err("the first record is not a cluster creation record".into());
         };
         let mut scheduler = Scheduler::new(cluster_id, api_mode);
         for record in records {
@@ -131,7 +137,8 @@ impl Scheduler {
         Ok(scheduler)
     }
 
-    /// A short sequence of records that makes this state. Stands for the log up to [`position`](Scheduler::position).
+    /// Returns a compacted sequence of records that reproduces this state. It replaces the log up
+    /// to [`position`](Scheduler::position).
     pub fn snapshot(&self) -> Vec<Record> {
         let Cluster { bootstrapped, level, config, key_mode, stores, forgotten, regions, .. } =
             &self.cluster;
@@ -171,49 +178,51 @@ impl Scheduler {
         records
     }
 
-    /// The end of the log, the outbox included.
+    /// Returns the end of the log, including the records in the outbox.
     pub fn position(&self) -> LogPosition {
         self.position
     }
 
-    /// Takes the records of the requests since the last call. Those of one request must become durable together.
+    /// Takes the records produced since the last call. The records of one request must be persisted
+    /// atomically.
     pub fn take_outbox(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.outbox)
     }
 
-    /// The id of this cluster.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
-    /// Which commands this cluster takes.
+    /// Returns the cluster's API mode.
     pub fn api_mode(&self) -> ApiMode {
         self.api_mode
     }
 
-    /// Who takes part in the scheduler's group, by id; nobody as long as there never was one.
+    /// Returns the members of the scheduler group by id. Empty if the scheduler has always run
+    /// standalone.
     pub fn members(&self) -> &BTreeMap<u64, Member> {
         &self.members
     }
 
-    /// Whether a member has left the scheduler's group, or is to leave it.
+    /// Returns whether a member has been removed from the scheduler group, or is being removed.
     pub(crate) fn is_member_gone(&self, id: u64) -> bool {
         self.gone_members.contains(&id)
     }
 
-    /// Refuses a request that is meant for another cluster.
+    /// Checks the cluster id of a request.
     ///
     /// # Errors
-    /// `ClusterMismatch`.
+    /// Returns `ClusterMismatch` if the request is meant for another cluster.
     pub fn check_cluster(&self, found: ClusterId) -> Result<()> {
         let expected = self.cluster_id;
         if found == expected { Ok(()) } else { Err(Error::ClusterMismatch { expected, found }) }
     }
 
-    /// Lets time pass: whoever owns the scheduler calls this every
-    /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL), so that the window of timestamps is extended before
-    /// requests have to wait for it, and so that placement does its work. What leaders are to be told comes out of
-    /// [`take_orders`](Scheduler::take_orders).
+    /// Runs periodic work: extends the TSO window before requests have to wait for it, and runs the
+    /// scheduling loop. The caller must call this every
+    /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL), and then collect operator steps
+    /// with [`take_dispatched_steps`](Scheduler::take_dispatched_steps).
     pub fn tick(&mut self, now: Now) {
         self.end_learning(now);
         if let Some(end_ms) = self.oracle.wanted_window(now) {
@@ -227,11 +236,13 @@ impl Scheduler {
         self.tick_placement(now.monotonic);
     }
 
-    /// Takes `count` timestamps (1 to [`TSO_COUNT_MAX`]) in a row within one millisecond; answers the last. Later calls
-    /// take later ones, for ever.
+    /// Allocates `count` consecutive timestamps with the same physical time and returns the last
+    /// one. Timestamps are strictly increasing, even across restarts.
     ///
     /// # Errors
-    /// `Invalid`, `Busy`, `Learning`, `Exhausted`.
+    /// Returns `Invalid` unless `count` is between 1 and [`TSO_COUNT_MAX`], and `Busy` if the TSO
+    /// would run too far ahead of the clock. Returns `Recovering` during id and TSO recovery, and
+    /// `Exhausted` if the timestamp would overflow.
     pub fn tso(&mut self, now: Now, count: u32) -> Result<Answer<TimeStamp>> {
         self.check_learned()?;
         let mut last = self.oracle.allocate(now, count);
@@ -245,22 +256,22 @@ impl Scheduler {
                 Ok(Answer { value: last, after })
             }
             Err(tso::Refusal::Count) => Err(Error::invalid(format!(
-                "the count of timestamps must be between 1 and {TSO_COUNT_MAX}"
+                "invalid timestamp count {count}: must be between 1 and {TSO_COUNT_MAX}"
             ))),
             Err(tso::Refusal::TooFarAhead) => {
-                Err(Error::Busy { reason: "more timestamps than time" })
+                Err(Error::Busy { reason: "timestamp allocation is too far ahead of the clock" })
             }
             Err(tso::Refusal::Exhausted) => Err(Error::Exhausted { what: "timestamps" }),
             Err(tso::Refusal::NeedWindow { .. }) => {
-                unreachable!("the window was extended to where it was needed")
+                unreachable!("the TSO window was just extended")
             }
         }
     }
 
-    /// Takes `count` ids (0 means 1), which nobody had before and nobody gets again.
+    /// Allocates `count` consecutive, cluster-wide unique ids. A count of 0 is treated as 1.
     ///
     /// # Errors
-    /// `Learning`, `Exhausted`.
+    /// Returns `Recovering` during id and TSO recovery, and `Exhausted` if no ids are left.
     pub fn alloc_id(&mut self, count: u32) -> Result<Answer<IdBatch>> {
         self.check_learned()?;
         let mut batch = self.ids.allocate(count);
@@ -272,21 +283,22 @@ impl Scheduler {
             Ok(batch) => Ok(Answer { value: batch, after: self.rests_on.ids.covering(batch.last) }),
             Err(id_alloc::Refusal::Exhausted) => Err(Error::Exhausted { what: "ids" }),
             Err(id_alloc::Refusal::NeedWindow { .. }) => {
-                unreachable!("the window was extended to where it was needed")
+                unreachable!("the id window was just extended")
             }
         }
     }
 
-    /// Whether the first store has joined.
+    /// Returns whether the cluster is bootstrapped.
     pub fn is_bootstrapped(&self) -> Answer<bool> {
         Answer { value: self.cluster.bootstrapped, after: self.rests_on.bootstrap }
     }
 
-    /// Begins the cluster with its first store and the first regions, which must cover all keys from end to end; none
-    /// of them means that the store will report them. `api_mode` is the store's: it must be the cluster's.
+    /// Bootstraps the cluster with its first store and initial regions. The regions must cover the
+    /// entire key range. If `regions` is empty, the store reports them in heartbeats instead.
     ///
     /// # Errors
-    /// `AlreadyBootstrapped`, `ApiModeMismatch`, `Invalid`.
+    /// Returns `AlreadyBootstrapped` on a second call, `ApiModeMismatch` if the store's `api_mode`
+    /// differs from the cluster's, and `Invalid` if the store or regions are invalid.
     pub fn bootstrap(
         &mut self,
         store: Store,
@@ -300,7 +312,7 @@ impl Scheduler {
         self.commit(Record::Bootstrapped);
         self.commit(Record::StorePut(store));
         for region in regions {
-            // A region of one peer has no choice of leader.
+            // An initial region has a single peer, which must be the leader.
             let leader = region.peers.first().copied();
             self.commit(Record::RegionPut { region, leader });
         }
@@ -308,11 +320,14 @@ impl Scheduler {
         Ok(Answer { value: (), after: self.position })
     }
 
-    /// Registers a store, or what it newly says of itself. The state of a known store does not change. A store that has
-    /// the same address, holds nothing and is silent is gone for good by it. Our own stores [`join`](Scheduler::join).
+    /// Registers a store or updates its metadata, without changing the state of an existing store.
+    /// If an empty, disconnected store has the same address, it becomes a tombstone. tinykv stores
+    /// use [`join`](Scheduler::join) instead.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreTombstone`, `ProgramTooOld`, `AddressTaken`, `Invalid`.
+    /// Returns `NotBootstrapped` before bootstrap, `StoreTombstone` if the store was removed, and
+    /// `StoreTooOld` if the cluster is above the first feature level. Returns `AddressTaken` if
+    /// another store uses the address, and `Invalid` if the metadata is invalid.
     pub fn put_store(&mut self, store: Store) -> Result<Answer<()>> {
         let id = store.id;
         let changed = self.cluster.check_put_store(store, &self.health(), Claim::Unproven)?;
@@ -326,20 +341,20 @@ impl Scheduler {
         Ok(self.cluster_answer(()))
     }
 
-    /// What is known of a store, removed ones included.
+    /// Returns a store's metadata and statistics. Tombstone stores are included.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreNotFound`.
+    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` if the store is unknown.
     pub fn get_store(&self, id: StoreId) -> Result<Answer<StoreInfo>> {
         self.cluster.check_bootstrapped()?;
         let known = self.cluster.stores.get(&id).ok_or(Error::StoreNotFound { id })?;
         Ok(self.cluster_answer(self.store_info(known)))
     }
 
-    /// All stores, by id.
+    /// Returns all stores that match `filter`, ordered by id.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn all_stores(&self, filter: StoreFilter) -> Result<Answer<Vec<StoreInfo>>> {
         self.cluster.check_bootstrapped()?;
         let wanted = |known: &&KnownStore| match filter {
@@ -350,22 +365,25 @@ impl Scheduler {
         Ok(self.cluster_answer(stores.map(|known| self.store_info(known)).collect()))
     }
 
-    /// All that is known of a store. Its last heartbeat has the time of timestamps: who compares the two finds its age,
-    /// also if the clock was set since.
+    /// Builds the `StoreInfo` for a store. The last heartbeat time is converted to TSO time, so
+    /// that comparing it with a fresh timestamp gives its age even if the wall clock has jumped
+    /// since.
     fn store_info(&self, known: &KnownStore) -> StoreInfo {
         let heard = |heard: Now| Now { wall_ms: self.oracle.time_of(heard.monotonic), ..heard };
         let info = self.cluster.store_info(known);
         StoreInfo { last_heartbeat: info.last_heartbeat.map(heard), ..info }
     }
 
-    /// A store is alive and says how it is.
+    /// Handles a store heartbeat, updating the store's liveness and statistics.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreNotFound`, `StoreTombstone`.
+    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
+    /// store is unknown or removed.
     pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Answer<()>> {
         let known = self.cluster.check_reporting_store(stats.store_id)?;
         known.stats = Some(stats);
-        // Whoever asks for its age finds it by the oracle's time, which begins here at the latest.
+        // The heartbeat's age is measured in TSO time. This call starts the TSO's clock if it is
+        // not running yet.
         let wall_ms = self.oracle.time_ms(now);
         known.last_heartbeat = Some(Now { wall_ms, ..now });
         known.heard = Some(now.monotonic);
@@ -373,20 +391,23 @@ impl Scheduler {
         Ok(self.cluster_answer(()))
     }
 
-    /// A store knows all commits up to a timestamp, or no longer does (zero).
+    /// Sets a store's resolved timestamp, up to which it has seen all commits. Zero clears it.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreNotFound`, `StoreTombstone`.
+    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
+    /// store is unknown or removed.
     pub fn store_resolved(&mut self, id: StoreId, ts: TimeStamp) -> Result<Answer<()>> {
         self.cluster.check_reporting_store(id)?.resolved_ts = ts;
         Ok(self.cluster_answer(()))
     }
 
-    /// The leader of a region reports. A report without a leader is taken, too: the region then has none. Answers what
-    /// the leader is to do next, if anything.
+    /// Handles a region heartbeat and returns the operator step that the leader should execute
+    /// next, if any. A heartbeat without a leader is accepted and clears the region's leader.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StaleRegion`, `StoreNotFound` and `StoreTombstone` (of the leader's store), `Invalid`.
+    /// Returns `NotBootstrapped` before bootstrap, `StaleRegion` if the heartbeat is outdated, and
+    /// `Invalid` if it is malformed. Returns `StoreNotFound` or `StoreTombstone` if the leader's
+    /// store is unknown or removed.
     pub fn region_heartbeat(&mut self, report: RegionInfo) -> Result<Answer<Option<Order>>> {
         self.hear_of_ids(&report.region);
         let news = self.cluster.check_region_heartbeat(&report)?;
@@ -398,7 +419,8 @@ impl Scheduler {
             News::Nothing => self.cluster.regions.touch(id, self.placement.now()),
             _ => self.cluster.regions.put(report, Some(self.placement.now())),
         }
-        // Also if nothing is new: the first of two equal reports may still wait for the log.
+        // Wait even if nothing changed, because the record for an identical earlier heartbeat may
+        // not be durable yet.
         let acknowledged = self.rests_on.regions;
         Ok(match self.next_order(id) {
             None => Answer { value: None, after: acknowledged },
@@ -406,34 +428,35 @@ impl Scheduler {
         })
     }
 
-    /// The region that has `key`, in the form in which keys are stored.
+    /// Returns the region that contains `key`, which must be in its stored encoding.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn get_region(&self, key: &[u8]) -> Result<Answer<Option<Arc<RegionInfo>>>> {
         self.region_answer(self.cluster.regions.find(key).cloned())
     }
 
-    /// The region that ends where the region that has `key` begins.
+    /// Returns the region immediately before the one that contains `key`.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn get_prev_region(&self, key: &[u8]) -> Result<Answer<Option<Arc<RegionInfo>>>> {
         self.region_answer(self.cluster.regions.find_previous(key).cloned())
     }
 
-    /// The region with that id.
+    /// Returns the region with the given id.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn get_region_by_id(&self, id: RegionId) -> Result<Answer<Option<Arc<RegionInfo>>>> {
         self.region_answer(self.cluster.regions.get(id).cloned())
     }
 
-    /// The first `limit` (0: all) regions that have keys in `range`, in order. The first may begin before it.
+    /// Returns up to `limit` regions that overlap `range`, in key order. The first one may start
+    /// before the range. A limit of 0 means no limit.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn scan_regions(
         &self,
         range: &KeyRange,
@@ -447,27 +470,27 @@ impl Scheduler {
         self.region_answer(regions)
     }
 
-    /// How many regions are known.
+    /// Returns the number of known regions.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn region_count(&self) -> Result<Answer<usize>> {
         self.region_answer(self.cluster.regions.len())
     }
 
-    /// The settings of the cluster.
+    /// Returns the cluster configuration.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn cluster_config(&self) -> Result<Answer<ClusterConfig>> {
         self.cluster.check_bootstrapped()?;
         Ok(self.cluster_answer(self.cluster.config))
     }
 
-    /// Changes the settings of the cluster.
+    /// Replaces the cluster configuration.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `Invalid` if a region could have no peers.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `max_peer_count` is 0.
     pub fn put_cluster_config(&mut self, config: ClusterConfig) -> Result<Answer<()>> {
         self.cluster.check_bootstrapped()?;
         if config.max_peer_count == 0 {
@@ -479,13 +502,15 @@ impl Scheduler {
         Ok(self.cluster_answer(()))
     }
 
-    /// Settings of placement that were changed while a scheduler ran, by name. The owner gives them back after a start
-    /// ([`set_schedule_config`](Scheduler::set_schedule_config)), since he knows what they mean.
+    /// Returns the scheduling settings that were changed at runtime, by name. The core does not
+    /// interpret them. After a restart, the caller parses them and applies them with
+    /// [`set_schedule_config`](Scheduler::set_schedule_config).
     pub fn settings(&self) -> &BTreeMap<String, String> {
         &self.settings
     }
 
-    /// Remembers settings that somebody has changed. The owner names those that he has, and no others.
+    /// Persists changed scheduling settings. The caller is responsible for passing only valid
+    /// setting names.
     pub fn put_settings(&mut self, settings: BTreeMap<String, String>) -> Answer<()> {
         for (name, value) in settings {
             if self.settings.get(&name) != Some(&value) {
@@ -495,25 +520,27 @@ impl Scheduler {
         self.cluster_answer(())
     }
 
-    /// What the first write made this cluster hold; `None` before it, and in modes that hold both or know only one.
+    /// Returns the key mode (raw or transactional) pinned by the first write. Returns `None` before
+    /// the first write, and in API modes that do not need a key mode.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn key_mode(&self) -> Result<Answer<Option<KeyMode>>> {
         self.cluster.check_bootstrapped()?;
         Ok(self.cluster_answer(self.cluster.key_mode))
     }
 
-    /// Decides what the cluster holds, unless that is decided; answers the decision. Of two first writes one wins, and
-    /// both learn which. Regions that somebody has cut at raw keys decide it as well: transactional clients can't read such bounds.
+    /// Pins the key mode if it is not set yet, and returns the pinned mode. If two first writes
+    /// race, one wins and both get the same result. If a region was already split at a raw key, the
+    /// mode is always raw, because transactional clients cannot decode such a boundary.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `Invalid` in API modes that leave nothing to decide.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode is not v1.
     pub fn latch_key_mode(&mut self, mode: KeyMode) -> Result<Answer<KeyMode>> {
         self.cluster.check_bootstrapped()?;
         if self.api_mode != ApiMode::V1 {
             return Err(Error::invalid(format!(
-                "API mode {} leaves no key mode to decide",
+                "cannot pin a key mode in API mode {}",
                 self.api_mode
             )));
         }
@@ -528,22 +555,26 @@ impl Scheduler {
         Ok(self.cluster_answer(decided))
     }
 
-    /// Versions that no read at or after this timestamp needs may go.
+    /// Returns the GC safe point. MVCC versions that are not visible at or after it may be deleted.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn gc_safe_point(&self) -> Result<Answer<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
         Ok(Answer { value: self.safe_points.gc, after: self.rests_on.safe_points })
     }
 
-    /// A service wishes that nothing after `safe_point` goes for the next `ttl_seconds`; none or less takes its wish
-    /// back. A wish below the smallest one is not taken. Answers the smallest wish afterwards: the caller sees by it
-    /// whether its own was taken. That of the service `gc_worker` is the txn safe point (`gc_state.rs`).
+    /// Sets a service safe point, which keeps GC from advancing past `safe_point` for
+    /// `ttl_seconds`. A TTL of zero or less removes it. A safe point below the current minimum is
+    /// ignored.
+    ///
+    /// Returns the resulting minimum service safe point, from which the caller can tell whether its
+    /// update took effect. The entry for `gc_worker` is the txn safe point (see `gc_state.rs`).
     ///
     /// # Errors
-    /// `NotBootstrapped`; `Busy` if there are too many; `Invalid` for a name that is empty or too long, and for the
-    /// service `gc_worker`, whose wish can't be taken back and can't expire (its `ttl_seconds` must be `i64::MAX`).
+    /// Returns `NotBootstrapped` before bootstrap, and `Busy` if there are too many service safe
+    /// points. Returns `Invalid` if the service id is empty or too long, or if it is `gc_worker`
+    /// and `ttl_seconds` is not `i64::MAX`, since that entry must never expire or be removed.
     pub fn update_service_safe_point(
         &mut self,
         now: Now,
@@ -554,14 +585,14 @@ impl Scheduler {
         self.cluster.check_bootstrapped()?;
         if service.is_empty() || SERVICE_ID_BYTES_MAX < service.len() {
             return Err(Error::invalid(format!(
-                "a service id has 1 to {SERVICE_ID_BYTES_MAX} bytes"
+                "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
             )));
         }
         let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
         let expires_at = self.seconds_for_wishes(now).saturating_add(ttl).min(NEVER);
         if service == GC_WORKER && expires_at < NEVER {
             return Err(Error::invalid(
-                "the service safe point of gc_worker can't expire or be removed",
+                "the service safe point of gc_worker cannot expire or be removed",
             ));
         }
         let now_seconds = self.expire_wishes(now);
@@ -580,7 +611,7 @@ impl Scheduler {
         } else if self.safe_points.smallest(now_seconds).safe_point <= safe_point {
             if !services.contains_key(&service) && SERVICE_SAFE_POINTS_MAX <= services.len() {
                 return Err(Error::Busy {
-                    reason: "too many services hold back garbage collection",
+                    reason: "too many service safe points",
                 });
             }
             if services.get(&service) != Some(&Wish { safe_point, expires_at }) {
@@ -593,8 +624,9 @@ impl Scheduler {
         })
     }
 
-    /// The second by which wishes expire: a time to live passes as time does, whatever becomes of the clock. It begins with
-    /// the oracle's time at each start.
+    /// Returns the time in Unix seconds that is used to expire service safe points. It starts at
+    /// the TSO time after each restart and then follows the monotonic clock, so wall clock jumps do
+    /// not affect TTLs.
     pub(crate) fn seconds_for_wishes(&mut self, now: Now) -> u64 {
         let oracle_ms = self.oracle.time_ms(now);
         let (since, began_ms) = *self.safe_points.began.get_or_insert((now.monotonic, oracle_ms));
@@ -611,11 +643,11 @@ impl Scheduler {
         Ok(Answer { value, after: self.rests_on.bootstrap })
     }
 
-    /// Takes over what the leader of the group has recorded, once that is committed.
+    /// Applies a committed record that was proposed by the scheduler leader.
     ///
     /// # Errors
-    /// No scheduler records that; says why.
-    pub(crate) fn follow(&mut self, record: &Record, now: Now) -> Result<(), &'static str> {
+    /// Returns a description of the problem if the record is inconsistent with the state.
+    pub(crate) fn follow(&mut self, record: &Record, now: Now) -> Result<(), String> {
         self.apply(record)?;
         self.position.0 += 1;
         if let Record::TsoWindow { end_ms } = record {
@@ -624,7 +656,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// From now on this scheduler records. Whatever lies in the windows may have been handed out by the one before.
+    /// Prepares this scheduler to serve as the leader. Skips the rest of the id and TSO windows,
+    /// since the previous leader may have allocated from them.
     pub(crate) fn begin_to_lead(&mut self) {
         if mutant!("a_new_leader_goes_on_within_the_window") {
             return;
@@ -635,19 +668,19 @@ impl Scheduler {
         self.oracle.restart();
     }
 
-    /// Changes the state by a record that the next start will find in the log.
+    /// Applies a record and queues it in the outbox to be written to the log.
     pub(crate) fn commit(&mut self, record: Record) {
         self.position.0 += 1;
-        self.apply(&record).expect("requests are checked before they become records");
+        self.apply(&record).expect("a validated request should produce a valid record");
         self.outbox.push(record);
         let (position, rests_on) = (self.position, &mut self.rests_on);
-        match self.outbox.last().expect("it was just pushed") {
+        match self.outbox.last().expect("a record was just pushed to the outbox") {
             Record::IdWindow { end } => rests_on.ids.extend(*end, position),
             Record::TsoWindow { end_ms } => rests_on.timestamps.extend(*end_ms, position),
             Record::GcSafePoint(_)
             | Record::ServiceSafePointPut { .. }
             | Record::ServiceSafePointRemoved { .. } => rests_on.safe_points = position,
-            // Nobody is told.
+            // No response depends on this record.
             Record::ClockFollowed(_) => {}
             Record::Created { .. }
             | Record::ApiModeChosen(_)
@@ -666,17 +699,18 @@ impl Scheduler {
         }
     }
 
-    /// The only place that changes what a restart finds again. Refuses what no scheduler has ever recorded.
-    fn apply(&mut self, record: &Record) -> Result<(), &'static str> {
+    /// Applies a record. This is the only function that changes the persistent state. It rejects
+    /// records that a correct scheduler would never write.
+    fn apply(&mut self, record: &Record) -> Result<(), String> {
         match record {
-            Record::Created { .. } => return Err("the cluster is created twice"),
+            Record::Created { .. } => return Err("duplicate cluster creation record".into()),
             Record::ApiModeChosen(_) if self.cluster.bootstrapped => {
-                return Err("the API mode changes after the first store has joined");
+                return Err("API mode changed after bootstrap".into());
             }
             Record::ApiModeChosen(mode) => self.api_mode = *mode,
             Record::Bootstrapped => self.cluster.bootstrapped = true,
             Record::StorePut(store) if self.cluster.forgotten.contains(&store.id) => {
-                return Err("a store comes back that was forgotten");
+                return Err(format!("store {} was added again after being purged", store.id));
             }
             Record::StorePut(store) => {
                 self.cluster.stores.entry(store.id).or_default().store = store.clone()
@@ -686,7 +720,7 @@ impl Scheduler {
                 self.cluster.forgotten.insert(*store);
             }
             Record::RegionPut { region, .. } if region.range.is_empty() => {
-                return Err("a region has no keys");
+                return Err(format!("region {} has an empty key range", region.id));
             }
             Record::RegionPut { region, leader } => {
                 let (region, leader) = (region.clone(), *leader);
@@ -698,29 +732,29 @@ impl Scheduler {
                 self.settings.insert(name.clone(), value.clone());
             }
             Record::LevelRaised(level) if *level <= self.cluster.level => {
-                return Err("the feature level falls");
+                return Err("feature level did not increase".into());
             }
             Record::LevelRaised(level) => self.cluster.level = *level,
             Record::StoreIncarnation { store, counter, number } => {
                 let known = self.cluster.stores.get_mut(store);
-                let known = known.ok_or("a store has an incarnation that nobody knows")?;
+                let known = known.ok_or_else(|| format!("incarnation recorded for unknown store {store}"))?;
                 known.incarnation = Some(Incarnation { counter: *counter, number: *number });
             }
             Record::KeyModeLatched(_) if self.cluster.key_mode.is_some() => {
-                return Err("the key mode is decided twice");
+                return Err("key mode was pinned twice".into());
             }
             Record::KeyModeLatched(mode) => self.cluster.key_mode = Some(*mode),
             Record::IdWindow { end } if *end <= self.ids.window_end() => {
-                return Err("the window of ids shrinks");
+                return Err("id window did not advance".into());
             }
             Record::IdWindow { end } => self.ids.extend(*end),
             Record::TsoWindow { end_ms } if *end_ms <= self.oracle.window_end_ms() => {
-                return Err("the window of timestamps shrinks");
+                return Err("TSO window did not advance".into());
             }
             Record::TsoWindow { end_ms } => self.oracle.extend(*end_ms),
             Record::ClockFollowed(correction) => self.oracle.correct(*correction),
             Record::GcSafePoint(safe_point) if *safe_point <= self.safe_points.gc => {
-                return Err("the GC safe point goes back");
+                return Err("GC safe point did not advance".into());
             }
             Record::GcSafePoint(safe_point) => self.safe_points.gc = *safe_point,
             Record::ServiceSafePointPut { service, safe_point, expires_at } => {
@@ -728,7 +762,7 @@ impl Scheduler {
                 self.safe_points.services.insert(service.clone(), wish);
             }
             Record::ServiceSafePointRemoved { service } if service == GC_WORKER => {
-                return Err("the service safe point of gc_worker is removed");
+                return Err("the service safe point of gc_worker was removed".into());
             }
             Record::ServiceSafePointRemoved { service } => {
                 self.safe_points.services.remove(service);

@@ -1,4 +1,5 @@
-//! Splits: ids for the new regions, and the news of them before clients hear it from a store.
+//! Region splits: allocates ids for the new regions, and records split reports before stores
+//! redirect clients to the new regions.
 
 use types::{ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionId, key, limits};
 
@@ -7,43 +8,45 @@ use crate::{
     cluster::{News, is_behind},
 };
 
-/// The ids for one new region.
+/// The ids allocated for one new region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitIds {
-    /// Its own.
+    /// The id of the new region.
     pub region: RegionId,
-    /// Of its peers, in the order of the peers of the region that is split.
+    /// The ids of the new region's peers, in the same order as the parent region's peers.
     pub peers: Vec<PeerId>,
 }
 
 impl Scheduler {
-    /// Takes the ids for a region that the leader of `region` wants to split off.
+    /// Allocates the ids for one new region to be split off `region`.
     ///
     /// # Errors
-    /// As [`ask_batch_split`](Scheduler::ask_batch_split).
+    /// Returns the same errors as [`ask_batch_split`](Scheduler::ask_batch_split).
     pub fn ask_split(&mut self, region: &Region) -> Result<Answer<SplitIds>> {
         let Answer { mut value, after } = self.ask_batch_split(region, 1)?;
-        Ok(Answer { value: value.pop().expect("one was asked for"), after })
+        Ok(Answer { value: value.pop().expect("ids for exactly one region were requested"), after })
     }
 
-    /// Takes the ids for `count` regions that the leader of `region` wants to split off. Whether it does so is its own
-    /// business: ids that are not used are lost.
+    /// Allocates the ids for `count` new regions to be split off `region`. The leader is not
+    /// obliged to perform the split. Unused ids are never reallocated.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `StaleRegion` if more is known about that region; `Invalid` if nothing is known of one that
-    /// begins there, or for a `count` that is 0 or too large; `Learning`, `Exhausted`.
+    /// Returns `NotBootstrapped` before bootstrap, and `StaleRegion` if the scheduler has a newer
+    /// epoch for the region. Returns `Invalid` if no known region has the same start key, or
+    /// `count` is 0 or too large. Returns `Recovering` or `Exhausted` if id allocation fails.
     pub fn ask_batch_split(
         &mut self,
         region: &Region,
         count: u32,
     ) -> Result<Answer<Vec<SplitIds>>> {
         self.cluster.check_bootstrapped()?;
-        // By key, as PD does it: after a split the one who asks may know itself under another id.
+        // Look the region up by start key, as PD does. After a split, the range may be cached under
+        // a different region id.
         let known = self.cluster.regions.find(&region.range.start);
         let Some(known) = known.filter(|known| known.region.range.start == region.range.start)
         else {
             let start = key::display(&region.range.start);
-            return Err(Error::invalid(format!("no region is known that begins at {start}")));
+            return Err(Error::invalid(format!("cannot split region {}: no known region starts at key {start}", region.id)));
         };
         if is_behind(region.epoch, known.region.epoch) {
             return Err(Error::StaleRegion {
@@ -57,13 +60,14 @@ impl Scheduler {
         let ids = peers.checked_add(1).and_then(|each| each.checked_mul(count));
         let (1..=limits::SPLIT_REGIONS_MAX, Some(ids)) = (count, ids) else {
             return Err(Error::invalid(format!(
-                "a region is split into 1 to {} others at once",
+                "cannot split region {}: split count {count} must be between 1 and {}",
+                region.id,
                 limits::SPLIT_REGIONS_MAX
             )));
         };
         let Answer { value: batch, after } = self.alloc_id(ids)?;
         let mut ids = batch.first..=batch.last;
-        let mut id = || ids.next().expect("as many as were counted");
+        let mut id = || ids.next().expect("the id batch should cover all new regions and peers");
         let value = (0..count)
             .map(|_| SplitIds {
                 region: RegionId(id()),
@@ -73,13 +77,14 @@ impl Scheduler {
         Ok(Answer { value, after })
     }
 
-    /// Whether regions can begin at `keys`, which are in stored form.
+    /// Checks that `keys`, given in their stored encoding, are valid region boundaries.
     ///
     /// # Errors
-    /// `KeyTooLarge`: requests refuse such a key, and a scan could not go on behind the region before. `Invalid` of a raw key
-    /// where keys are encoded: clients could not tell where such a region begins.
+    /// Returns `KeyTooLarge` if a key exceeds the key size limit. Requests with such a key are
+    /// rejected, so a scan could not continue past the preceding region. Returns `Invalid` for a
+    /// raw key in a cluster that uses encoded keys, since clients could not decode the boundary.
     pub fn check_split_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> Result<()> {
-        // As long as nothing is written to a v1 cluster, its keys may come to lie there in either form.
+        // Until the first write pins the key mode, a v1 cluster may use either raw or encoded keys.
         let is_encoded =
             self.api_mode() == ApiMode::V2 || self.cluster.key_mode == Some(KeyMode::Txn);
         let max = limits::KEY_BYTES_MAX;
@@ -98,26 +103,27 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Whether a region begins at a key that no transaction can have.
+    /// Returns whether any region starts at a key that is not a valid encoded transactional key.
     pub(crate) fn has_raw_bounds(&self) -> bool {
         let mut starts = self.cluster.regions.iter().map(|info| &info.region.range.start);
         starts.any(|start| !start.is_empty() && key::decode_exact(start).is_none())
     }
 
-    /// A region was split in two.
+    /// Records that a region was split in two.
     ///
     /// # Errors
-    /// As [`report_batch_split`](Scheduler::report_batch_split).
+    /// Returns the same errors as [`report_batch_split`](Scheduler::report_batch_split).
     pub fn report_split(&mut self, left: Region, right: Region) -> Result<Answer<()>> {
         self.report_batch_split(vec![left, right])
     }
 
-    /// A region was split into `regions`, in key order. They are known from now on; what is known to be newer stays.
-    /// The answer comes when they will be found after a restart, too: a store that waits for it may then send clients
-    /// here.
+    /// Records that a region was split into `regions`, given in key order. Newer cached regions are
+    /// left unchanged. The response is held until the new regions are durable, so a store that
+    /// waits for it can safely redirect clients to the scheduler.
     ///
     /// # Errors
-    /// `NotBootstrapped`; `Invalid` if there are none or one does not begin where the one before ends.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `regions` is empty or not
+    /// contiguous.
     pub fn report_batch_split(&mut self, regions: Vec<Region>) -> Result<Answer<()>> {
         self.cluster.check_bootstrapped()?;
         let adjacent = |pair: &[Region]| {
@@ -125,9 +131,13 @@ impl Scheduler {
             !start.is_empty() && pair[0].range.end == start
         };
         if regions.is_empty() || !regions.windows(2).all(adjacent) {
-            return Err(Error::invalid("the regions of a split follow each other"));
+            let ids: Vec<u64> = regions.iter().map(|region| region.id.0).collect();
+            return Err(Error::invalid(format!(
+                "invalid split report: regions {ids:?} do not form a contiguous key range"
+            )));
         }
-        // Until they report, they are as large as they can be together, and led where the one before was led.
+        // Until the new regions send heartbeats, assume that they share the parent's size equally
+        // and have their leaders on the same store.
         let before = self.cluster.regions.find(&regions[0].range.start).cloned();
         let share = |of: fn(&RegionInfo) -> u64| {
             before.as_deref().map_or(0, of) / u64::try_from(regions.len()).unwrap_or(u64::MAX)
@@ -137,7 +147,7 @@ impl Scheduler {
         let led_on = before.as_ref().and_then(|info| info.leader).map(|leader| leader.store_id);
         for region in regions {
             let leader: Option<Peer> = match region.peers[..] {
-                // A region of one peer has no choice of leader.
+                // A single peer must be the leader.
                 [only] => Some(only),
                 _ => led_on.and_then(|store| region.peer_on(store).copied()),
             };
@@ -152,12 +162,13 @@ impl Scheduler {
                 Ok(News::Region) => {
                     let region = info.region.clone();
                     self.commit(Record::RegionPut { region, leader });
-                    // Nothing is done to it before its leader says how its peers are, and what was being done ends.
+                    // Do not schedule the region until a heartbeat reports the health of its peers.
+                    // Dispatching ends any operator that was running on it.
                     let id = info.region.id;
                     self.cluster.regions.put(info, None);
                     let _ = self.next_order(id);
                 }
-                // Its own report was here first, and says more.
+                // The region's own heartbeat arrived first and is more complete.
                 Ok(_) | Err(Error::StaleRegion { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -168,7 +179,7 @@ impl Scheduler {
 
 fn not_encoded(key: &Bytes) -> String {
     format!(
-        "{} is not in the form that keys have in this cluster; `tinykv operators split` takes keys as they are typed",
+        "split key {} is not in this cluster's key encoding; use `tinykv operators split`, which accepts unencoded keys",
         key::display(key)
     )
 }

@@ -1,18 +1,23 @@
-//! The log and the snapshot of a scheduler member, on [`runtime::Fs`].
+//! The on-disk log and snapshot of a scheduler member, accessed through [`runtime::Fs`].
 //!
-//! `SNAPSHOT` holds the records of a state and the sequence number of the log that follows it, `LOG-n`. The log holds
-//! *batches* of records; that of a member of a group holds *writes*, which are Raft entries and a hard state. Each is
-//! written only after the sync of the one before has returned, so at most the last one can be torn. When the log has
-//! grown too long, a new one is created first and then named by a new snapshot, which replaces the old one in one step:
-//! at every moment one snapshot and one log belong together.
+//! `SNAPSHOT` contains the records of a state and the sequence number of the log file that follows
+//! it, `LOG-n`. A standalone member's log contains *batches* of records. A group member's log
+//! contains *writes*, each consisting of Raft entries and a hard state. A batch or write is
+//! appended only after the previous one is fsynced, so only the last one can be torn.
 //!
-//! Recovery cuts off a torn end. What is damaged and followed by something whole was synced once, and people rely on
-//! it: recovery refuses. (Damage to the very last batch can't be told from a torn one.)
+//! To compact the log, a new log file is created first, and the snapshot is then atomically
+//! replaced by one that refers to the new file. The snapshot on disk therefore always has a
+//! matching log.
 //!
-//! A member that has always been alone keeps its files as the first release did. They become those of a group's member
-//! with a snapshot ([`Storage::put_group_snapshot`]), and never go back.
+//! Recovery truncates a torn tail. If corrupt data is followed by an intact batch, the data had
+//! been fsynced and may have been acknowledged, so recovery fails instead. Corruption of the last
+//! batch cannot be distinguished from a torn write.
 //!
-//! The bytes are described in docs/formats.md. Not a general log: one writer, one reader, at start.
+//! A member that has always been standalone uses the file format of the first release.
+//! [`Storage::put_group_snapshot`] irreversibly converts it to the group format.
+//!
+//! The formats are described in docs/formats.md. This is not a general-purpose log: it has a single
+//! writer and is read only at startup.
 
 mod format;
 
@@ -34,7 +39,7 @@ pub(crate) use format::{decode_facts, decode_state, encode_state};
 const SNAPSHOT_FILE: &str = "SNAPSHOT";
 const LOG_PREFIX: &str = "LOG-";
 
-/// Records that become durable together, or not at all.
+/// A batch of records that is persisted atomically.
 #[derive(Debug)]
 pub struct Batch {
     before: LogPosition,
@@ -44,33 +49,33 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// No records yet, at this point of the log.
+    /// Creates an empty batch that starts at the given log position.
     pub fn new(before: LogPosition) -> Batch {
         Batch { before, count: 0, records: Writer::new(), len: 0 }
     }
 
-    /// Appends a record.
+    /// Appends a record to the batch.
     pub fn push(&mut self, record: &Record) {
         self.len += format::put_record(&mut self.records, record);
         self.count += 1;
     }
 
-    /// Whether it has no records.
+    /// Returns whether the batch has no records.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes of its records.
+    /// Returns the encoded size of the records in bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// The point of the log after it.
+    /// Returns the log position after the batch's last record.
     pub fn end(&self) -> LogPosition {
         LogPosition(self.before.0 + u64::from(self.count))
     }
 
-    /// What an entry of a Raft log carries.
+    /// Encodes the batch as the payload of a Raft entry.
     pub(crate) fn into_data(mut self) -> Vec<u8> {
         let mut data = Writer::new().u32(self.count).finish();
         data.extend_from_slice(&self.records.finish());
@@ -78,42 +83,44 @@ impl Batch {
     }
 }
 
-/// What a member of a group adds to its log in one step.
+/// An atomic append to a group member's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
-    /// Term, vote and commit index from now on.
+    /// The new term, vote and commit index.
     pub hard_state: HardState,
-    /// They replace what is there from the first of them on.
+    /// The entries to append. They replace any existing entries from their first index onwards.
     pub entries: Vec<Entry>,
 }
 
-/// What a start finds.
+/// The state recovered from disk at startup.
 #[derive(Debug)]
 pub struct Recovered {
-    /// The log, ready to go on.
+    /// The log, open for appending.
     pub storage: Storage,
-    /// The records of the snapshot, then those of the log of a member that is alone.
+    /// The snapshot's records, followed by the log's records if the member is standalone.
     pub records: Vec<Record>,
-    /// How many records were made up to there.
+    /// The log position after `records`.
     pub position: LogPosition,
-    /// What a member of a group has behind that. `None`: it has always been alone, and everything is committed.
+    /// The Raft log that follows the snapshot. `None` for a standalone member, whose records are
+    /// all committed.
     pub group: Option<GroupLog>,
-    /// Bytes of a torn end that were cut off.
+    /// The number of bytes truncated from a torn log tail.
     pub cut: u64,
 }
 
-/// The log of a member of a group, behind its snapshot.
+/// The Raft state that a group member has persisted in addition to its snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupLog {
-    /// Where the snapshot stands, and the members as of there. None: the group is yet to send one.
+    /// The snapshot's index, term and membership. Empty if the member has not yet received a
+    /// snapshot from the group.
     pub base: SnapshotMeta,
-    /// Term, vote and commit index.
+    /// The Raft term, vote and commit index.
     pub hard_state: HardState,
-    /// What follows the snapshot. Not all of it need be committed.
+    /// The entries after the snapshot. Some may be uncommitted.
     pub entries: Vec<Entry>,
 }
 
-/// The log of a scheduler member, open for appending.
+/// A scheduler member's log, open for appending.
 #[derive(Debug)]
 pub struct Storage {
     fs: Arc<dyn Fs>,
@@ -122,30 +129,31 @@ pub struct Storage {
     log_path: PathBuf,
     sequence: u64,
     len: u64,
-    /// The end of the log; of a member of a group, that of the snapshot.
+    /// The end of the log for a standalone member, or the snapshot's position for a group member.
     position: LogPosition,
-    /// How many writes the log of a member of a group has. `None`: the member is alone.
+    /// The number of writes in a group member's log. `None` for a standalone member.
     writes: Option<u64>,
     snapshot_len: u64,
-    /// Bytes of the log from which on a snapshot is worth it, if that is not larger.
+    /// The log is compacted once it is larger than both this many bytes and the snapshot.
     log_bytes: u64,
     poisoned: Option<Arc<Error>>,
 }
 
-/// What takes the place of a log.
+/// The contents of a new snapshot and the log that follows it.
 struct Beginning<'a> {
     records: &'a [Record],
     position: LogPosition,
-    /// Of a member of a group: where the snapshot stands, and what follows it.
+    /// For a group member, the snapshot's Raft metadata and the Raft state that follows the
+    /// snapshot.
     group: Option<(&'a SnapshotMeta, &'a Write)>,
 }
 
 impl Storage {
-    /// Begins the log of a new member in an existing folder, in the place of what an unfinished start left there.
-    /// `records` are a snapshot at `position`.
+    /// Creates the files of a new member in an existing directory, overwriting any left by an
+    /// interrupted attempt. `records` is a snapshot at `position`.
     ///
     /// # Errors
-    /// `Io`.
+    /// Returns `Io` if the files cannot be written.
     pub fn create(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -156,11 +164,11 @@ impl Storage {
         Storage::begin_log(fs, dir, 1, log_bytes, &Beginning { records, position, group: None })
     }
 
-    /// The same for a member that joins a group, which is yet to send it a state. `records` are no more than that the
-    /// cluster exists.
+    /// Creates the files of a member that is joining a group and has not yet received a snapshot.
+    /// `records` contains only the cluster creation record.
     ///
     /// # Errors
-    /// `Io`.
+    /// Returns `Io` if the files cannot be written.
     pub fn create_joining(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -172,11 +180,12 @@ impl Storage {
         Storage::begin_log(fs, dir, 1, log_bytes, &Beginning { records, position, group })
     }
 
-    /// Whether a member's state is in the folder: its snapshot is put there in one step, when its log exists. A member
-    /// that is yet to get one from its group has none.
+    /// Returns whether the directory contains an initialized member. Checking the snapshot is
+    /// enough, because it is installed atomically after the log is created. A joining member that
+    /// is still waiting for the group's snapshot is not initialized.
     ///
     /// # Errors
-    /// `Io`.
+    /// Returns `Io` if the snapshot cannot be read.
     pub fn is_begun(fs: &dyn Fs, dir: &Path) -> Result<bool> {
         let path = dir.join(SNAPSHOT_FILE);
         let found = fs.read(&path).map_err(|source| Error::Io {
@@ -191,17 +200,19 @@ impl Storage {
         Ok(found.is_some_and(|bytes| !is_joining(&bytes)))
     }
 
-    /// Opens what [`create`](Storage::create) began.
+    /// Opens and recovers the files written by [`create`](Storage::create).
     ///
     /// # Errors
-    /// `Corrupt` with file and offset, `Newer`, `Io`.
+    /// Returns `Corrupt` with the file and offset if the data is corrupt, `Newer` if a newer
+    /// version wrote it, and `Io` on I/O errors.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<Recovered> {
         let snapshot_path = dir.join(SNAPSHOT_FILE);
         let bytes = read(&*fs, &snapshot_path)?;
         let snapshot_len = bytes.len() as u64;
         let mut snapshot = format::decode_snapshot(&bytes)
             .map_err(|error| format::unreadable(&snapshot_path, 0, &error))?;
-        // A process that died between a rename and the sync of its folder left a name that may still be lost.
+        // If the previous process crashed between a rename and the directory fsync, the rename may
+        // not be durable yet.
         fs.sync_dir(dir).map_err(|error| failed("sync", dir, error))?;
 
         let sequence = snapshot.sequence;
@@ -231,40 +242,41 @@ impl Storage {
         Ok(Recovered { storage, records, position, group, cut })
     }
 
-    /// The folder.
+    /// Returns the directory that contains the files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Opens the same files again: what a start would find now.
+    /// Reopens the files and returns the state that a restart would recover.
     ///
     /// # Errors
-    /// As of [`open`](Storage::open); `Poisoned` after an error.
+    /// Returns the same errors as [`open`](Storage::open), and `Poisoned` after an earlier write
+    /// error.
     pub fn reopen(self) -> Result<Recovered> {
         self.check_poison()?;
         Storage::open(self.fs, &self.dir, self.log_bytes)
     }
 
-    /// Appends a batch of a member that is alone and returns once it is durable. After an error what is durable is not
-    /// known, and every later call fails.
+    /// Appends a batch to a standalone member's log and fsyncs it. After an error it is unknown
+    /// what is durable, so all later calls fail.
     ///
     /// # Errors
-    /// `Io`; `Poisoned` after an error.
+    /// Returns `Io` if the write or fsync fails, and `Poisoned` after an earlier write error.
     pub fn append(&mut self, batch: Batch) -> Result<()> {
         let is_next = batch.before == self.position && self.writes.is_none();
-        assert!(is_next, "a member that is alone appends batches, in order");
+        assert!(is_next, "batches must be appended in order, and only by a standalone member");
         let end = batch.end();
         self.append_bytes(&format::encode_batch(batch))?;
         self.position = end;
         Ok(())
     }
 
-    /// The same for a member of a group.
+    /// Appends Raft entries and a hard state to a group member's log and fsyncs it.
     ///
     /// # Errors
-    /// As of [`append`](Storage::append).
+    /// Returns the same errors as [`append`](Storage::append).
     pub fn write(&mut self, write: &Write) -> Result<()> {
-        let before = self.writes.expect("only a member of a group has a Raft log");
+        let before = self.writes.expect("Raft writes require a log in group format");
         self.append_bytes(&format::encode_write(before, write))?;
         self.writes = Some(before + 1);
         Ok(())
@@ -283,26 +295,28 @@ impl Storage {
         Ok(())
     }
 
-    /// Whether the log is so long that a snapshot is worth it.
+    /// Returns whether the log is large enough to be compacted into a snapshot.
     pub fn needs_snapshot(&self) -> bool {
         self.log_bytes.max(self.snapshot_len) < self.len
     }
 
-    /// Replaces log and snapshot by a snapshot at `position` and an empty log; returns once that is durable.
-    /// `position` may be beyond what was appended: the snapshot then stands for the rest.
+    /// Durably replaces the log and snapshot with a snapshot at `position` and an empty log.
+    /// `position` may be past the end of the log, in which case the snapshot also covers the
+    /// records that were never appended.
     ///
     /// # Errors
-    /// `Io`; `Poisoned` after an error.
+    /// Returns `Io` if the files cannot be written, and `Poisoned` after an earlier write error.
     pub fn put_snapshot(&mut self, records: &[Record], position: LogPosition) -> Result<()> {
-        assert!(self.writes.is_none(), "a member of a group stays one");
+        assert!(self.writes.is_none(), "a group member cannot write a standalone snapshot");
         self.begin_again(&Beginning { records, position, group: None })
     }
 
-    /// The same for a member of a group, or one that becomes one by it. The snapshot stands at `meta` in the group's
-    /// log; `rest` is what this member has behind it.
+    /// Durably replaces the log and snapshot of a group member, converting a standalone member to
+    /// the group format if needed. `meta` is the snapshot's position in the Raft log, and `rest` is
+    /// the Raft state that follows it.
     ///
     /// # Errors
-    /// As of [`put_snapshot`](Storage::put_snapshot).
+    /// Returns the same errors as [`put_snapshot`](Storage::put_snapshot).
     pub fn put_group_snapshot(
         &mut self,
         meta: &SnapshotMeta,
@@ -315,12 +329,12 @@ impl Storage {
 
     fn begin_again(&mut self, beginning: &Beginning<'_>) -> Result<()> {
         self.check_poison()?;
-        assert!(self.position <= beginning.position, "a snapshot stands for everything before it");
+        assert!(self.position <= beginning.position, "a snapshot must not be behind the log");
         let (fs, sequence) = (Arc::clone(&self.fs), self.sequence + 1);
         let begun = Storage::begin_log(fs, &self.dir, sequence, self.log_bytes, beginning);
         let old_path = self.log_path.clone();
         *self = self.keep_poison(begun)?;
-        // If this fails the next start does it.
+        // If this fails, the file is removed at the next startup.
         let _ = self.fs.remove(&old_path);
         Ok(())
     }
@@ -385,9 +399,11 @@ fn begin_file(fs: &dyn Fs, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<
     Ok(file)
 }
 
-/// Cuts off what follows the last whole batch of a log, and makes certain what was read. A process that died before its sync,
-/// or whose sync failed, left bytes in the machine's memory that may still be lost, the end of the file included; and only
-/// what is written anew is sure to be written.
+/// Truncates the log after its last intact batch, and makes the replayed data durable.
+///
+/// If the previous process crashed before its fsync, or the fsync failed, the last batch and the
+/// file length may exist only in the page cache. Another fsync alone is not guaranteed to flush
+/// them, so both are written again first.
 fn make_durable(log: &dyn File, bytes: &[u8], replayed: &Replayed) -> io::Result<()> {
     let Replayed { last, len, .. } = *replayed;
     log.write_all_at(&bytes[last as usize..len as usize], last)?;
@@ -396,7 +412,7 @@ fn make_durable(log: &dyn File, bytes: &[u8], replayed: &Replayed) -> io::Result
     log.sync()
 }
 
-/// Reads a file that a complete member has.
+/// Reads a required file. A missing file is reported as corruption.
 fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>> {
     let bytes = fs.read(path).map_err(|error| failed("read", path, error))?;
     bytes.ok_or_else(|| Error::Corrupt {
@@ -405,7 +421,7 @@ fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>> {
     })
 }
 
-/// Removes logs that no snapshot names, and half-written snapshots.
+/// Removes log files that the snapshot does not refer to, and partially written snapshots.
 fn remove_leftovers(fs: &dyn Fs, dir: &Path, sequence: u64) -> Result<()> {
     let current = log_name(sequence);
     for path in fs.list(dir).map_err(|error| failed("read", dir, error))? {

@@ -1,15 +1,16 @@
-//! The life of a store: up, on its way out, gone for good, forgotten.
+//! The store lifecycle: up, offline (being decommissioned), tombstone, and purged.
 //!
 //! ```text
-//!  put_store ──▶ up ──remove_store──▶ offline ──holds nothing──▶ tombstone ──forget──▶ only its id is kept
+//!  put_store ──▶ up ──remove_store──▶ offline ──no peers left──▶ tombstone ──purge──▶ only the id is kept
 //!                 ▲                      │
 //!                 └──────restore_store───┘
 //! ```
 //!
-//! A store that is lost with all its data is given up ([`Scheduler::give_up_stores`]), which makes a tombstone of it at once.
+//! A store that is permanently lost along with its data can be turned into a tombstone immediately
+//! with [`Scheduler::declare_stores_lost`].
 //!
-//! Its id is never used again: a machine that was away for long, and comes back with the data of a store that is gone,
-//! is told so.
+//! Store ids are never reused. A node that comes back with the data of a removed store is rejected
+//! with `StoreTombstone`.
 
 use std::collections::BTreeSet;
 
@@ -22,22 +23,25 @@ use crate::{
 };
 
 impl Scheduler {
-    /// Sends a store away: its peers move elsewhere, as far as there is room, and then it is gone for good. Nothing
-    /// changes if it is on its way already.
+    /// Starts decommissioning a store by marking it offline. Its peers are moved to other stores as
+    /// capacity allows, and it becomes a tombstone once it is empty. Does nothing if the store is
+    /// already offline.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreNotFound`, `StoreTombstone`.
+    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
+    /// store is unknown or removed.
     pub fn remove_store(&mut self, id: StoreId) -> Result<Answer<()>> {
         let answer = self.set_state(id, StoreState::Offline)?;
-        // It may be empty already.
+        // The store may already be empty.
         self.placement.look_for_empty_stores();
         Ok(answer)
     }
 
-    /// Whether a store that is sent away can ever be gone: what it holds has room on the others.
+    /// Checks that decommissioning a store can finish, i.e. that enough other stores remain to hold
+    /// its replicas.
     ///
     /// # Errors
-    /// `NoRoomElsewhere`.
+    /// Returns `NotEnoughStores` if too few stores or failure domains remain.
     pub fn check_removal(&self, id: StoreId) -> Result<()> {
         let others = self.schedule_config().places(self.heirs(id).map(|known| &known.store));
         let replicas = self.cluster.config.max_peer_count;
@@ -48,29 +52,31 @@ impl Scheduler {
         }
     }
 
-    /// Why a store that was sent away stays until an operator acts, and what to do. `None`: nothing is known to keep it.
+    /// Returns a message that explains why decommissioning an offline store is blocked and how to
+    /// unblock it. Returns `None` if there is no known blocker.
     pub fn removal_obstacle(&self, id: StoreId) -> Option<String> {
         let regions = self.cluster.regions.of_store(id).regions;
         if regions == 0 || self.health().state(id) != Some(StoreState::Offline) {
             return None;
         }
         if let Err(error) = self.check_removal(id) {
-            return Some(format!("{error}; start another one, or lower max-replicas"));
+            return Some(format!("{error}; add a store or lower max-replicas"));
         }
         if self.schedule_config().replica_schedule_limit == 0 {
             return Some(format!(
-                "store {id} can't leave: its regions ({regions}) are not moved while replica-schedule-limit is 0; raise it"
+                "cannot decommission store {id}: its regions ({regions}) are not moved while replica-schedule-limit is 0; raise the limit"
             ));
         }
         let stranded = self.regions_without_space(id);
         (0 < stranded).then(|| {
             format!(
-                "store {id} can't leave: every store that could take its regions ({stranded}) is low on space; make room, or start another one"
+                "cannot decommission store {id}: every store that could take its regions ({stranded}) is low on space; free up disk space or add a store"
             )
         })
     }
 
-    /// The stores that may take replicas of `id`. A store that is silent for a while still may; one that is down may not.
+    /// Returns the stores that could take over the replicas of store `id`. Includes disconnected
+    /// stores, but not down ones.
     fn heirs(&self, id: StoreId) -> impl Iterator<Item = &KnownStore> {
         let health = self.health();
         self.cluster.stores.values().filter(move |KnownStore { store, .. }| {
@@ -80,7 +86,8 @@ impl Scheduler {
         })
     }
 
-    /// How many regions of `id` need a new replica for which no store has space.
+    /// Counts the regions on store `id` that need a replacement replica but have no target store
+    /// with enough free space.
     fn regions_without_space(&self, id: StoreId) -> usize {
         let is_low = |stats| self.schedule_config().is_low_on_space(stats);
         let roomy = self.heirs(id).filter(|known| !known.stats.as_ref().is_some_and(is_low));
@@ -96,18 +103,23 @@ impl Scheduler {
             .count()
     }
 
-    /// Takes back that a store was sent away. What has moved meanwhile moves back as balance demands.
+    /// Cancels the decommissioning of a store. Peers that were already moved away come back only
+    /// through normal balancing.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreNotFound`; `StoreTombstone` if it is too late.
+    /// Returns `NotBootstrapped` before bootstrap, `StoreNotFound` if the store is unknown, and
+    /// `StoreTombstone` if it has already been removed.
     pub fn restore_store(&mut self, id: StoreId) -> Result<Answer<()>> {
         self.set_state(id, StoreState::Up)
     }
 
-    /// Whether stores may be given up: they are known and silent, and others are left.
+    /// Checks that the stores can be declared lost. They must all be registered and disconnected,
+    /// and at least one other store must remain.
     ///
     /// # Errors
-    /// `NotBootstrapped`, `StoreNotFound`, `StoreAlive`, `Invalid`.
+    /// Returns `NotBootstrapped` before bootstrap, `StoreNotFound` for an unknown store, and
+    /// `StoreAlive` for one that may still be running. Returns `Invalid` if `ids` is empty or no
+    /// store would remain.
     pub fn check_give_up(&self, ids: &[StoreId]) -> Result<Answer<()>> {
         self.cluster.check_bootstrapped()?;
         if ids.is_empty() {
@@ -126,15 +138,18 @@ impl Scheduler {
             |known: &&Store| known.state != StoreState::Tombstone && !ids.contains(&known.id);
         match self.cluster.stores.values().map(|known| &known.store).any(|store| is_left(&store)) {
             true => Ok(self.cluster_answer(())),
-            false => Err(Error::invalid("no store would be left")),
+            false => Err(Error::invalid(format!(
+                "cannot declare stores {:?} lost: no store would be left",
+                ids.iter().map(|id| id.0).collect::<Vec<_>>()
+            ))),
         }
     }
 
-    /// Gives stores up that are lost for good, with everything that is there: they are gone at once. Who has lost a majority by
-    /// it is brought back by others ([`recovery`](crate::recovery)).
+    /// Declares stores permanently lost along with their data, making them tombstones immediately.
+    /// Regions that lose their quorum must be repaired separately by [`recovery`](crate::recovery).
     ///
     /// # Errors
-    /// As [`check_give_up`](Scheduler::check_give_up).
+    /// Returns the same errors as [`check_declare_lost`](Scheduler::check_declare_lost).
     pub fn give_up_stores(&mut self, ids: &[StoreId]) -> Result<Answer<()>> {
         let _ = self.check_give_up(ids)?;
         let stores = ids.iter().filter_map(|id| self.cluster.stores.get(id));
@@ -145,28 +160,29 @@ impl Scheduler {
         Ok(self.cluster_answer(()))
     }
 
-    /// The stores that are gone for good, also those that are forgotten.
+    /// Returns the ids of all tombstone stores, including purged ones.
     pub fn gone_stores(&self) -> BTreeSet<StoreId> {
         let stores = self.cluster.stores.values().map(|known| &known.store);
         let gone = stores.filter(|store| store.state == StoreState::Tombstone);
         gone.map(|store| store.id).chain(self.cluster.forgotten.iter().copied()).collect()
     }
 
-    /// Whether stores were given up, and regions that had most of their voters there are not brought back yet.
+    /// Returns whether any region lost its quorum to removed stores and has not been recovered yet.
     pub fn has_lost_regions(&self) -> bool {
         let gone = self.gone_stores();
         let known = self.cluster.regions.iter().map(|info| &info.region);
         self.cluster.bootstrapped && !gone.is_empty() && is_anything_lost(&gone, known)
     }
 
-    /// The stream of a store's reports has ended, and no newer one has taken its place: the store may be gone, which its
-    /// silence would show much later. Until its next heartbeat, or [`store_is_back`](Scheduler::store_is_back), it gets no
-    /// leader and no peer; nothing is taken from it.
+    /// Records that a store's region heartbeat stream closed and was not replaced by a newer one.
+    /// This suggests a failure long before the heartbeat timeout would. The store receives no new
+    /// leaders or peers until its next heartbeat or
+    /// [`store_stream_opened`](Scheduler::store_stream_opened), but nothing is moved off it.
     pub fn store_hung_up(&mut self, id: StoreId) {
         self.set_hung_up(id, true);
     }
 
-    /// A store has a stream of reports again.
+    /// Records that a store has opened a new region heartbeat stream.
     pub fn store_is_back(&mut self, id: StoreId) {
         self.set_hung_up(id, false);
     }
@@ -177,10 +193,10 @@ impl Scheduler {
         }
     }
 
-    /// Forgets the stores that are gone for good and answers which. Their ids stay in use.
+    /// Purges the metadata of all tombstone stores and returns their ids. The ids remain reserved.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn forget_tombstones(&mut self) -> Result<Answer<Vec<StoreId>>> {
         self.cluster.check_bootstrapped()?;
         let gone = self.cluster.stores.values().map(|known| &known.store);
@@ -194,11 +210,11 @@ impl Scheduler {
         Ok(self.cluster_answer(gone))
     }
 
-    /// The oldest version among the stores that are not gone: what all of them understand. `None` without stores, and
-    /// while one of them names none.
+    /// Returns the cluster version, i.e. the lowest version among the non-tombstone stores. Returns
+    /// `None` if there are no stores or any store reports no version.
     ///
     /// # Errors
-    /// `NotBootstrapped`.
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
     pub fn oldest_version(&self) -> Result<Answer<Option<String>>> {
         self.cluster.check_bootstrapped()?;
         let stores = self.cluster.stores.values().map(|known| &known.store);
@@ -217,7 +233,8 @@ impl Scheduler {
     }
 }
 
-/// The numbers of a version, so that 8.10 comes after 8.9. What follows the first other letter does not count.
+/// Parses a version into its numeric components, so that 8.10 sorts after 8.9. Ignores a leading
+/// `v` and any non-numeric suffix.
 fn numbers(version: &str) -> Vec<u64> {
     let text = version.strip_prefix('v').unwrap_or(version);
     let end = text.find(|c: char| c != '.' && !c.is_ascii_digit()).unwrap_or(text.len());

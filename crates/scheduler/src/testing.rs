@@ -1,4 +1,5 @@
-//! Doors for tests: decisions one by one, and what a store does when it is told to.
+//! Test support: runs individual scheduling decisions, and models how a region leader executes
+//! operator steps.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,27 +14,28 @@ use crate::{
     operator::{Draft, Operator, build},
 };
 
-/// Which decision is wanted.
+/// The scheduling decision to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Question {
-    /// What to do about the replicas of a region.
+    /// Runs the checkers on a region.
     Replicas(RegionId),
-    /// Which peer to move.
+    /// Runs the region balancer.
     BalanceRegion,
-    /// Which leader to move.
+    /// Runs the leader balancer.
     BalanceLeader,
 }
 
-/// What a store is pretended to hold, in place of the regions that are known.
+/// A store load that overrides the one computed from the known regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pretended {
-    /// The sum of the sizes of its regions in bytes.
+    /// The total size of the store's regions in bytes.
     pub weight: u64,
-    /// Regions that it leads.
+    /// The number of leaders on the store.
     pub leaders: u64,
 }
 
-/// Answers a question from the present picture; changes nothing. A new peer has the id 0.
+/// Runs a decision on the current cluster view and returns the resulting operator without starting
+/// it. New peers get id 0.
 pub fn decide(
     scheduler: &Scheduler,
     question: Question,
@@ -59,22 +61,23 @@ pub fn decide(
     Some(operator.info(Status::Running))
 }
 
-/// Sets the time without letting anything happen by itself.
+/// Sets the scheduling time without running a tick.
 pub fn set_time(scheduler: &mut Scheduler, now: Duration) {
     scheduler.set_placement_time(now);
 }
 
-/// Why a store may get no peer, give none away, and get no leader.
+/// Returns the reasons, if any, why a store cannot receive a peer, give up a peer, and receive a
+/// leader, in that order.
 pub fn refusals(scheduler: &Scheduler, store: StoreId) -> [Option<Refusal>; 3] {
     let picture = scheduler.picture();
     [picture.refuses_peer(store), picture.refuses_removal(store), picture.refuses_leader(store)]
 }
 
-/// What a region becomes when its leader does what it is told, at once. `new_peers_lag`: whether a new peer has no data
-/// yet. Splits are not done here.
+/// Applies an instruction to a region as if its leader had executed it immediately. If
+/// `new_peers_lag` is set, new peers start out as pending. Splits are not supported.
 ///
 /// # Errors
-/// Why a leader refuses. Nothing has changed then.
+/// Returns the reason why a leader would reject the instruction. The region is then unchanged.
 pub fn execute(
     info: &mut RegionInfo,
     instruction: &Instruction,
@@ -85,7 +88,7 @@ pub fn execute(
         Instruction::ChangePeer(_) if was_joint => Err("the region is in a joint state"),
         Instruction::ChangePeer(change) => change_peer(info, *change, new_peers_lag),
         Instruction::ChangePeers(changes) if changes.is_empty() => leave_joint(info),
-        Instruction::ChangePeers(_) if was_joint => Err("the region is in a joint state already"),
+        Instruction::ChangePeers(_) if was_joint => Err("the region is already in a joint state"),
         Instruction::ChangePeers(changes) => {
             let mut changed = info.clone();
             changes.iter().try_for_each(|change| enter_joint(&mut changed, *change))?;
@@ -94,15 +97,15 @@ pub fn execute(
         }
         Instruction::TransferLeader { to } => {
             let peer = info.region.peers.iter().find(|peer| peer.id == to.id);
-            let peer = peer.ok_or("there is no such peer")?;
+            let peer = peer.ok_or("peer not found")?;
             let votes = matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter);
             if !votes || info.pending_peers.iter().any(|pending| pending.id == peer.id) {
-                return Err("the peer can't lead");
+                return Err("the transferee is not a voter or is pending");
             }
             info.leader = Some(*peer);
             Ok(())
         }
-        Instruction::Split { .. } => Err("splits are not done here"),
+        Instruction::Split { .. } => Err("splits are not supported by this model"),
     };
     let leader = info.leader.map(|leader| leader.id);
     info.leader = info.region.peers.iter().find(|peer| Some(peer.id) == leader).copied();
@@ -119,8 +122,8 @@ fn change_peer(
     let there = info.region.peers.iter().position(|known| known.id == peer.id);
     let is_taken = info.region.peer_on(peer.store_id).is_some_and(|known| known.id != peer.id);
     match (kind, there) {
-        (PeerChangeKind::Remove, None) => return Err("there is no such peer"),
-        (PeerChangeKind::Remove, Some(_)) if is_leader => return Err("the peer leads"),
+        (PeerChangeKind::Remove, None) => return Err("peer not found"),
+        (PeerChangeKind::Remove, Some(_)) if is_leader => return Err("cannot remove the leader"),
         (PeerChangeKind::Remove, Some(place)) => {
             info.region.peers.remove(place);
             info.pending_peers.retain(|pending| pending.id != peer.id);
@@ -128,7 +131,7 @@ fn change_peer(
         }
         (PeerChangeKind::Voter | PeerChangeKind::Learner, None) => {
             if is_taken {
-                return Err("the store has another peer");
+                return Err("the store already has a peer of this region");
             }
             info.region.peers.push(peer);
             info.pending_peers.extend(new_peers_lag.then_some(peer));
@@ -136,11 +139,11 @@ fn change_peer(
         (PeerChangeKind::Voter, Some(place)) => {
             let known = &mut info.region.peers[place];
             if known.role == PeerRole::Voter {
-                return Err("it is a voter already");
+                return Err("the peer is already a voter");
             }
             known.role = PeerRole::Voter;
         }
-        (PeerChangeKind::Learner, Some(_)) => return Err("it is there already"),
+        (PeerChangeKind::Learner, Some(_)) => return Err("the peer already exists"),
     }
     info.region.epoch.conf_ver += 1;
     Ok(())
@@ -148,11 +151,11 @@ fn change_peer(
 
 fn enter_joint(info: &mut RegionInfo, change: PeerChange) -> Result<(), &'static str> {
     let known = info.region.peers.iter_mut().find(|known| known.id == change.peer.id);
-    let known = known.ok_or("there is no such peer")?;
+    let known = known.ok_or("peer not found")?;
     known.role = match (change.kind, known.role) {
         (PeerChangeKind::Voter, PeerRole::Learner) => PeerRole::IncomingVoter,
         (PeerChangeKind::Learner, PeerRole::Voter) => PeerRole::DemotingVoter,
-        _ => return Err("the peer has another role"),
+        _ => return Err("the peer's role does not allow this change"),
     };
     info.region.epoch.conf_ver += 1;
     Ok(())
@@ -162,10 +165,10 @@ fn leave_joint(info: &mut RegionInfo) -> Result<(), &'static str> {
     let leads = |peer: &Peer| info.leader.is_some_and(|leader| leader.id == peer.id);
     let peers = &info.region.peers;
     if !info.is_joint() {
-        return Err("the region is in no joint state");
+        return Err("the region is not in a joint state");
     }
     if peers.iter().any(|peer| peer.role == PeerRole::DemotingVoter && leads(peer)) {
-        return Err("the leader would lose its vote");
+        return Err("cannot demote the leader");
     }
     for peer in info.region.peers.iter_mut().filter(|peer| is_joint(peer.role)) {
         peer.role = match peer.role {

@@ -1,17 +1,20 @@
-//! The timestamp oracle: one increasing sequence for the whole cluster.
+//! The timestamp oracle (TSO), which allocates strictly increasing timestamps for the whole
+//! cluster.
 //!
-//! A timestamp is a millisecond and a counter within it. The milliseconds are those of a *time* that the oracle keeps:
-//! timestamps are compared for ages, by lock time-outs for one, so it must pass as time does. It follows the clock on the
-//! wall gently. A clock that was set back is waited for at nine tenths of the pace of time, one that was set forward is
-//! followed at eleven tenths; only one that is more than a day ahead is followed at once. How much time has passed the
-//! monotonic clock says.
+//! A timestamp consists of a physical time in milliseconds and a logical counter. Clients subtract
+//! timestamps to compute durations such as lock TTLs, so the physical part must advance at roughly
+//! the rate of real time. The oracle therefore keeps its own *TSO time*, which slews towards the
+//! wall clock instead of jumping with it. It runs at 0.9 times the rate of the monotonic clock
+//! after the wall clock is set back, and at 1.1 times after it is set forward. It jumps only if the
+//! wall clock is more than a day ahead.
 //!
-//! Invariant: every timestamp handed out lies below the end of a *window* that was made durable first. After a restart
-//! the oracle begins at the end of the last window, above everything that was ever handed out, whatever the clock says.
-//! Its time begins where it was, a window before that: however often it is restarted, it is not carried away.
+//! Invariant: a timestamp is returned to a client only after a *window* that covers it is durable.
+//! After a restart, allocation resumes at the end of the last window, which is above every earlier
+//! timestamp regardless of the clock. TSO time resumes one window length before that point, so
+//! repeated restarts do not make it drift ahead.
 //!
-//! More timestamps may be asked for than a millisecond has: then they run ahead of the oracle's time, by [`TSO_AHEAD_MAX`] at
-//! most.
+//! If demand exceeds the logical range of a millisecond, timestamps run ahead of TSO time by at
+//! most [`TSO_AHEAD_MAX`].
 
 use std::time::Duration;
 
@@ -24,78 +27,82 @@ use types::{
 
 use crate::Now;
 
-/// The first millisecond that a timestamp has no room for.
+/// The first physical time in milliseconds that does not fit in a timestamp.
 const PHYSICAL_END: u64 = 1 << (64 - LOGICAL_BITS);
 
-/// How far a window reaches beyond the present timestamps at least. Short: when they run ahead, a restart takes them
-/// further.
+/// The minimum distance that a window extends past the current timestamp. It is short because each
+/// restart skips the rest of the window, pushing timestamps that already run ahead even further.
 const WINDOW_MIN: Duration = Duration::from_millis(100);
 
-/// A clock that is further ahead is followed at once: nobody set it a little, and at eleven tenths it would take ten days.
+/// The largest forward clock jump that is slewed. A larger jump is applied immediately, since it is
+/// not a small adjustment and slewing would take over ten days.
 const GENTLE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A correction of the clock by less is not worth remembering over a restart.
+/// The smallest clock correction that is worth persisting across restarts.
 const REMEMBERED_MIN: Duration = Duration::from_secs(1);
 
-/// The state of the oracle.
+/// The timestamp oracle.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Oracle {
-    /// The millisecond of the last timestamp.
+    /// The physical part of the last timestamp, in Unix milliseconds.
     physical_ms: u64,
-    /// The counter of the last timestamp; 0 if its millisecond has none yet. 0 itself is never handed out.
+    /// The logical part of the last timestamp, or 0 if none was allocated in this millisecond.
+    /// Logical value 0 is never allocated.
     logical: u64,
-    /// Timestamps of this millisecond and later ones are not covered by a window.
+    /// The exclusive end of the window, in Unix milliseconds.
     window_end_ms: u64,
-    /// Where the oracle's time was last, and when; `None`: nobody has asked since the start.
+    /// The last computed TSO time. `None` until it is first needed after startup.
     time: Option<Moment>,
-    /// A moment at which it followed a clock that had been set forward, as recorded.
+    /// The last persisted clock correction.
     correction: Option<Correction>,
-    /// Whether timestamps were taken since the window was last extended.
+    /// Whether any timestamps were allocated since the window was last extended.
     in_use: bool,
-    /// Where the time of another oracle was, whose place this one may take.
+    /// The leader's TSO time as estimated by this follower, used if it becomes the leader.
     heard: Option<Moment>,
 }
 
-/// A moment on two clocks.
+/// A TSO time and the monotonic time at which it was computed.
 #[derive(Clone, Copy, Debug)]
 struct Moment {
     monotonic: Duration,
-    /// The oracle's time, since 1970.
+    /// The TSO time since the Unix epoch.
     time: Duration,
 }
 
-/// The oracle's time follows a clock that was set forward: at `time_ms` the clock showed `clock_ms`, both since 1970.
+/// A persisted sample of TSO time while it slews towards a wall clock that was set forward. It lets
+/// slewing continue after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Correction {
-    /// The oracle's time.
+    /// The TSO time in Unix milliseconds.
     pub time_ms: u64,
-    /// The clock's.
+    /// The wall-clock time at the same instant, in Unix milliseconds.
     pub clock_ms: u64,
 }
 
 impl Correction {
-    /// The level of a cluster from which on its scheduler records one.
+    /// The feature level required to persist clock corrections.
     pub(crate) const RECORDED_SINCE: FeatureLevel = FeatureLevel(2);
 }
 
-/// Why there is no timestamp.
+/// The reason why a timestamp allocation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// A window up to `end_ms` is needed first. Nothing has changed.
+    /// The window must first be extended to `end_ms`. No timestamps were allocated.
     NeedWindow {
-        /// Where it should end.
+        /// The required end of the window.
         end_ms: u64,
     },
-    /// Between 1 and [`TSO_COUNT_MAX`] timestamps can be asked for.
+    /// The count is not between 1 and [`TSO_COUNT_MAX`].
     Count,
-    /// More timestamps than time.
+    /// The allocation would run more than [`TSO_AHEAD_MAX`] ahead of TSO time.
     TooFarAhead,
-    /// The clock is beyond what a timestamp can say.
+    /// The physical time does not fit in a timestamp.
     Exhausted,
 }
 
 impl Oracle {
-    /// Takes `count` timestamps in a row within one millisecond, and returns the last of them.
+    /// Allocates `count` consecutive timestamps with the same physical time and returns the last
+    /// one.
     pub(crate) fn allocate(&mut self, now: Now, count: u32) -> Result<TimeStamp, Refusal> {
         if count == 0 || TSO_COUNT_MAX < count {
             return Err(Refusal::Count);
@@ -116,14 +123,15 @@ impl Oracle {
             return Err(Refusal::NeedWindow { end_ms: window_for(physical_ms, time_ms) });
         }
         let last = TimeStamp::compose(physical_ms, logical + u64::from(count));
-        assert!(self.last_timestamp() < last, "timestamps never go back");
+        assert!(self.last_timestamp() < last, "timestamps must be strictly increasing");
         (self.physical_ms, self.logical) = (physical_ms, last.logical());
         self.in_use = true;
         Ok(last)
     }
 
-    /// The window that should be made durable before requests have to wait for it: half of the present one is over,
-    /// and somebody used it. An idle oracle writes nothing.
+    /// Returns the end of the next window if it should be persisted now, before requests have to
+    /// wait for it. That is the case once the current window has been used and is half over. An
+    /// idle oracle writes nothing.
     pub(crate) fn wanted_window(&mut self, now: Now) -> Option<u64> {
         let time_ms = self.follow(now);
         let (physical_ms, _) = self.next_in(time_ms);
@@ -132,27 +140,31 @@ impl Oracle {
         (self.in_use && runs_out && end_ms < PHYSICAL_END).then_some(end_ms)
     }
 
-    /// The window was extended. The caller keeps back what lies beyond the durable end until this one is durable.
+    /// Extends the window. The caller must not release timestamps beyond the previous end until the
+    /// new window is durable.
     pub(crate) fn extend(&mut self, window_end_ms: u64) {
-        assert!(self.window_end_ms < window_end_ms, "windows only grow");
+        assert!(self.window_end_ms < window_end_ms, "TSO window must not shrink");
         self.window_end_ms = window_end_ms;
         self.in_use = false;
     }
 
-    /// Takes everything in the window as handed out: it may have been, before a restart or by another oracle. The time
-    /// of that one goes on here, whatever the clock of this machine shows.
+    /// Skips the rest of the window, since it may have been used before the restart or by the
+    /// previous leader. TSO time continues from the previous leader's, if known, regardless of the
+    /// local wall clock.
     pub(crate) fn restart(&mut self) {
         (self.physical_ms, self.logical) = (self.physical_ms.max(self.window_end_ms), 0);
         self.time = self.heard;
     }
 
-    /// Another oracle has extended its window: that says what its time is, but for a tenth of a second.
+    /// Estimates the leader's TSO time from a window that it persisted. The estimate is accurate to
+    /// about 100 ms.
     pub(crate) fn hear_of_window(&mut self, now: Now, window_end_ms: u64) {
         let time = Duration::from_millis(window_end_ms).saturating_sub(TSO_WINDOW);
         self.heard = Some(Moment { monotonic: now.monotonic, time });
     }
 
-    /// Timestamps up to `ts` are in use, whatever the window says.
+    /// Skips all timestamps up to and including `ts`, even if that moves past the end of the
+    /// window.
     pub(crate) fn begin_after(&mut self, ts: TimeStamp) {
         if self.last_timestamp() < ts {
             (self.physical_ms, self.logical) = (ts.physical_ms() + 1, 0);
@@ -160,41 +172,42 @@ impl Oracle {
         }
     }
 
-    /// Whether timestamps can go on after `ts`, and for long.
+    /// Returns whether resuming allocation after `ts` would leave ample timestamps.
     pub(crate) fn may_follow(&self, ts: TimeStamp) -> bool {
         ts.physical_ms() < PHYSICAL_END / 2
     }
 
-    /// No later timestamp was handed out.
+    /// Returns an upper bound on all timestamps allocated so far.
     pub(crate) fn last_timestamp(&self) -> TimeStamp {
         TimeStamp::compose(self.physical_ms, self.logical)
     }
 
-    /// The end of the window.
+    /// Returns the exclusive end of the window.
     pub(crate) fn window_end_ms(&self) -> u64 {
         self.window_end_ms
     }
 
-    /// Whether timestamps go on where the clock on the wall has not been: it was set back, or a window was written so lately that
-    /// the clock is still within it.
+    /// Returns whether the TSO is ahead of the wall clock. This happens if the clock was set back,
+    /// or if the last window is so recent that the clock has not passed its end.
     pub(crate) fn is_ahead_of_clock(&self, now: Now) -> bool {
         let clock = Duration::from_millis(now.wall_ms);
         now.wall_ms <= self.physical_ms || clock + REMEMBERED_MIN < self.time_at(now)
     }
 
-    /// The oracle's time, in milliseconds since 1970.
+    /// Advances and returns the TSO time in Unix milliseconds.
     pub(crate) fn time_ms(&mut self, now: Now) -> u64 {
         self.follow(now)
     }
 
-    /// The oracle's time at a moment of this process, in milliseconds since 1970: for ages, which others find by comparing
-    /// it with a timestamp.
+    /// Converts a monotonic time to TSO time in Unix milliseconds. Clients compare the result with
+    /// a timestamp to compute an age.
     pub(crate) fn time_of(&self, monotonic: Duration) -> u64 {
         let Some(last) = self.time else { return self.physical_ms };
         millis((last.time + monotonic).saturating_sub(last.monotonic))
     }
 
-    /// What should be recorded of how the clock is followed, so that a restart goes on with it.
+    /// Returns a clock correction to persist if TSO time is slewing forwards and the last persisted
+    /// correction no longer predicts it.
     pub(crate) fn wanted_correction(&mut self, now: Now) -> Option<Correction> {
         let time_ms = self.follow(now);
         let found = Correction { time_ms, clock_ms: now.wall_ms };
@@ -203,36 +216,37 @@ impl Oracle {
         (time_ms < now.wall_ms && !is_expected).then_some(found)
     }
 
-    /// It was recorded how the clock is followed.
+    /// Applies a persisted clock correction.
     pub(crate) fn correct(&mut self, correction: Correction) {
         self.correction = Some(correction);
     }
 
-    /// What was recorded last of how the clock is followed.
+    /// Returns the last persisted clock correction.
     pub(crate) fn correction(&self) -> Option<Correction> {
         self.correction
     }
 
-    /// The millisecond to take timestamps from, and how much of it is used.
+    /// Returns the physical time to allocate from and the last logical value used in it.
     fn next_in(&self, time_ms: u64) -> (u64, u64) {
         if self.physical_ms < time_ms { (time_ms, 0) } else { (self.physical_ms, self.logical) }
     }
 
-    /// Lets the oracle's time go on; returns it in milliseconds.
+    /// Advances the TSO time and returns it in milliseconds.
     fn follow(&mut self, now: Now) -> u64 {
         let time = self.time_at(now);
-        // A clock that shows the end of time may be set right again: it is not followed there.
+        // Do not store a time that overflows a timestamp, so that the oracle recovers once the
+        // clock is fixed.
         if millis(time) < PHYSICAL_END - millis(TSO_WINDOW) {
             self.time = Some(Moment { monotonic: now.monotonic, time });
         }
         millis(time)
     }
 
-    /// The oracle's time.
+    /// Computes the TSO time at `now`.
     fn time_at(&self, now: Now) -> Duration {
         let clock = Duration::from_millis(now.wall_ms);
         let Some(last) = self.time else {
-            // It had come so far before the start.
+            // TSO time had reached at least this point before the restart.
             let before = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
             return self.goes_on(clock).max(before);
         };
@@ -244,19 +258,20 @@ impl Oracle {
         if latest + GENTLE_MAX < clock { clock } else { clock.clamp(earliest, latest) }
     }
 
-    /// Where the oracle's time is when the clock shows `clock`, if it was followed all the while since the last record.
+    /// Predicts the TSO time at wall-clock time `clock`, assuming continuous slewing since the last
+    /// persisted correction.
     fn goes_on(&self, clock: Duration) -> Duration {
         let Some(correction) = self.correction else { return clock };
         let since = clock.checked_sub(Duration::from_millis(correction.clock_ms));
         match since.map(|passed| Duration::from_millis(correction.time_ms) + passed * 11 / 10) {
             Some(time) if clock <= time + GENTLE_MAX => time.min(clock),
-            // It was set back since, or once more forward.
+            // The clock has since been set back, or far forward again.
             _ => clock,
         }
     }
 }
 
-/// Where a window ends that serves `physical_ms` when it is `time_ms`.
+/// Returns the end of a window that covers `physical_ms` at TSO time `time_ms`.
 fn window_for(physical_ms: u64, time_ms: u64) -> u64 {
     let ahead_of_time = time_ms.saturating_add(millis(TSO_WINDOW));
     ahead_of_time.max(physical_ms.saturating_add(millis(WINDOW_MIN)))
@@ -277,7 +292,7 @@ mod tests {
         Now { monotonic: Duration::from_millis(monotonic_ms), wall_ms }
     }
 
-    /// An oracle whose caller makes every window durable at once.
+    /// Allocates timestamps, extending the window immediately if needed.
     fn take(oracle: &mut Oracle, now: Now, count: u32) -> Result<TimeStamp, Refusal> {
         match oracle.allocate(now, count) {
             Err(Refusal::NeedWindow { end_ms }) => {
@@ -304,7 +319,7 @@ mod tests {
         assert_eq!(
             oracle.allocate(at, 5),
             Err(Refusal::NeedWindow { end_ms: 13_000 }),
-            "it changed nothing"
+            "a failed allocation should not change the oracle"
         );
         oracle.extend(13_000);
         assert_eq!(oracle.allocate(at, 5).map(parts), Ok((10_000, 5)));
@@ -338,7 +353,7 @@ mod tests {
         assert_eq!(
             take(&mut oracle, now(1, 10_001), 7).map(parts),
             Ok((10_001 + bound, 7)),
-            "a ms has passed"
+            "allocation should resume after one millisecond"
         );
     }
 
@@ -352,7 +367,7 @@ mod tests {
             assert!(physical(&mut oracle, set_back(passed)).abs_diff(expected) <= 1, "{passed}");
         }
         for passed in [10 * HOUR + SECOND, 11 * HOUR] {
-            assert_eq!(physical(&mut oracle, set_back(passed)), HOUR + passed, "it has caught up");
+            assert_eq!(physical(&mut oracle, set_back(passed)), HOUR + passed, "TSO time should match the wall clock again");
         }
     }
 
@@ -413,12 +428,12 @@ mod tests {
         assert_eq!(recorded, Correction { time_ms: HOUR, clock_ms: 2 * HOUR });
         oracle.correct(recorded);
         let passed = HOUR / 2;
-        assert_eq!(oracle.wanted_correction(now(passed, 2 * HOUR + passed)), None, "as expected");
+        assert_eq!(oracle.wanted_correction(now(passed, 2 * HOUR + passed)), None, "the persisted correction should still predict TSO time");
         let before = physical(&mut oracle, now(passed, 2 * HOUR + passed));
         oracle.restart();
         let after = physical(&mut oracle, now(0, 2 * HOUR + passed));
         assert!((before..before + 3100).contains(&after), "{before}, {after}");
-        // While it was off, time went on.
+        // Slewing would have finished during a long downtime.
         oracle.restart();
         assert_eq!(physical(&mut oracle, now(0, 20 * HOUR)), 20 * HOUR);
     }
@@ -437,12 +452,12 @@ mod tests {
     #[test]
     fn the_window_is_extended_in_time_and_only_if_it_is_used() {
         let mut oracle = Oracle::default();
-        assert_eq!(oracle.wanted_window(now(0, 10_000)), None, "nobody has asked");
+        assert_eq!(oracle.wanted_window(now(0, 10_000)), None, "an idle oracle should not extend the window");
         take(&mut oracle, now(0, 10_000), 1).unwrap();
         assert_eq!(oracle.wanted_window(now(1_500, 11_500)), None);
         assert_eq!(oracle.wanted_window(now(1_501, 11_501)), Some(14_501));
         oracle.extend(14_501);
-        assert_eq!(oracle.wanted_window(now(4_501, 14_501)), None, "nobody has asked since");
+        assert_eq!(oracle.wanted_window(now(4_501, 14_501)), None, "an unused window should not be extended");
     }
 
     #[test]

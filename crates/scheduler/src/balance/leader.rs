@@ -1,10 +1,13 @@
-//! Moves leaders from stores that lead many regions to stores that lead few. The rules are the course's:
+//! The leader balancer, which transfers leaders from stores with many leaders to stores with few.
+//! It follows the rules of the TinyKV course:
 //!
-//! 1. Stores that are there give and take; one that is on its way out only gives.
-//! 2. In turn the store that leads most looks for a region that it can give away, and the one that leads least for one
-//!    that it can take; then the next ones.
-//! 3. A region takes part only if all of its peers are well.
-//! 4. The numbers of leaders must differ by at least twice the tolerance: afterwards the giver still leads no fewer.
+//! 1. Any serving store can be a source or a target, except that an offline store can only be a
+//!    source.
+//! 2. The balancer tries to move a leader off the store with the most leaders, then onto the store
+//!    with the fewest, and continues with the next store on each side.
+//! 3. A region is eligible only if all of its peers are healthy.
+//! 4. The leader counts must differ by at least twice the tolerance, so the source never ends up
+//!    with fewer leaders than the target.
 
 use std::cmp::Reverse;
 
@@ -17,7 +20,7 @@ use crate::{
     operator::{Change, Plan},
 };
 
-/// A transfer that makes stores more equal, if there is one among those that were tried.
+/// Returns a leader transfer that improves the balance, if one is found among the sampled regions.
 pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
     let mut sources: Vec<StoreId> =
         picture.stores().filter(|&store| may_give(picture, store)).collect();
@@ -48,7 +51,7 @@ fn may_give(picture: &Picture<'_>, store: StoreId) -> bool {
     picture.health.liveness(store) == Liveness::Serving
 }
 
-/// Two stores must differ by at least this for a leader to be moved.
+/// Returns the minimum difference in leader counts that justifies a transfer.
 fn least_difference(picture: &Picture<'_>) -> i64 {
     if mutant!("balance_without_tolerance") {
         return 1;

@@ -1,7 +1,7 @@
-//! Balance: stores should hold about the same, and lead about as many regions.
+//! Balancers, which even out region sizes and leader counts across stores.
 //!
-//! Each move makes a difference between two stores smaller and none larger, by more than what rounding and late reports
-//! come to. So a cluster that is balanced stays still.
+//! A move is made only if it narrows the gap between two stores, and the gap is larger than
+//! rounding and delayed heartbeats could explain. A balanced cluster therefore does not oscillate.
 
 mod leader;
 mod region;
@@ -17,7 +17,7 @@ use crate::{
     operator::{Cause, Change, Plan, Priority},
 };
 
-/// How many regions are tried for a store: of those that come up some can't be moved.
+/// The number of regions to sample per store, since some of them may not be movable.
 const TRIES: usize = 5;
 
 fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
@@ -25,7 +25,7 @@ fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
     Plan { region: region.region.id, desc, cause, priority, change }
 }
 
-/// Up to [`TRIES`] regions in which `store` has that part, taken at random.
+/// Randomly samples up to [`TRIES`] regions in which `store` has the given role.
 fn draw(picture: &Picture<'_>, store: StoreId, part: Part, rng: &mut Rng) -> Vec<RegionId> {
     let all = picture.regions.on_store(store, part);
     if all.is_empty() {

@@ -1,13 +1,15 @@
-//! Moves peers from stores that hold much to stores that hold little. The rules are the course's:
+//! The region balancer, which moves peers from heavily loaded stores to lightly loaded ones. It
+//! follows the rules of the TinyKV course:
 //!
-//! 1. Stores that are up and not down take part. With fewer than two there is nothing to do.
-//! 2. The store that holds most gives first; if nothing there can be moved, the next one.
-//! 3. Of its regions one in which its peer lags behind is preferred, then one that it does not lead, then one that it
-//!    leads.
-//! 4. The region must have all of its replicas, and all but the one that goes must be well.
-//! 5. The store that holds least and has no peer of that region takes it, if it is as far from the others as the giver.
-//! 6. The difference must be more than twice the region: afterwards the giver still holds more than the taker, so that
-//!    nothing is ever moved back.
+//! 1. Only stores that are in state `Up` and not down are considered. At least two are required.
+//! 2. Source stores are tried in descending order of total region size.
+//! 3. On the source, pending peers are tried first, then followers, then leaders.
+//! 4. The region must be fully replicated, and all peers other than the one being moved must be
+//!    healthy.
+//! 5. The target is the least loaded store that has no peer of the region and does not reduce its
+//!    isolation.
+//! 6. The stores must differ by more than twice the region's size. The source then remains larger
+//!    than the target, so the peer is never moved back.
 
 use std::cmp::Reverse;
 
@@ -20,7 +22,7 @@ use crate::{
     operator::{Change, Plan},
 };
 
-/// A move that makes stores more equal, if there is one among those that were tried.
+/// Returns a peer move that improves the balance, if one is found among the sampled regions.
 pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
     let weight = |store: StoreId| picture.load(store).weight;
     let takes_part = |store: &StoreId| {
@@ -34,7 +36,8 @@ pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
     sources.sort_by_key(|&store| Reverse(weight(store)));
     let lightest = weight(*picture.targets().first()?);
     for source in sources {
-        // Where no region is light enough to be moved none has to be looked at, and the next stores hold less still.
+        // The gap is too small to move even the smallest region, and the remaining sources are
+        // smaller still.
         if weight(source) - lightest <= least_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
             return None;
         }
@@ -54,12 +57,13 @@ pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
     None
 }
 
-/// Two stores must differ by more than this for a region of that weight to be moved.
+/// Returns the difference in store weights that must be exceeded to move a region of the given
+/// weight.
 fn least_difference(weight: i64) -> i64 {
     if mutant!("balance_without_tolerance") { 0 } else { 2 * weight }
 }
 
-/// Where the peer on `source` should go, if anywhere.
+/// Returns the store that the region's peer on `source` should move to, if any.
 fn target(picture: &Picture<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
     let target = picture.lightest_target(region, source)?;
     let difference = picture.load(source).weight - picture.load(target).weight;
@@ -71,7 +75,8 @@ fn target(picture: &Picture<'_>, region: &RegionInfo, source: StoreId) -> Option
     may_move.then_some(target)
 }
 
-/// Whether the store that would send the new peer its data is sending enough already.
+/// Returns whether the leader's store, which would send the new peer's snapshot, is at its snapshot
+/// limit.
 fn snapshots_wait(picture: &Picture<'_>, region: &RegionInfo) -> bool {
     let Some(leader) = region.leader else { return true };
     let stats = picture.health.store(leader.store_id).and_then(|known| known.stats.as_ref());

@@ -1,7 +1,8 @@
-//! Whether a region can be written to.
+//! Moves leaders off stores whose disk is full.
 //!
-//! A store whose disk is full refuses writes to what it leads, but follows as long as it can. So another replica leads, if
-//! one has room: the region goes on with a majority even when the full disk ends.
+//! A full store rejects writes to the regions it leads, but keeps replicating as a follower for as
+//! long as it can. Transferring leadership to a store with free space keeps the region writable,
+//! since the remaining peers form a quorum even if the full store stops.
 
 use crate::{
     cluster::{Picture, RegionInfo},

@@ -1,4 +1,4 @@
-//! Checkers: what is wrong with one region, and what to do about it first.
+//! Checkers, which detect problems with a single region and plan the most urgent repair.
 
 mod leader;
 mod replica;
@@ -8,14 +8,15 @@ use crate::{
     operator::{Cause, Plan, Priority},
 };
 
-/// What to do about a region, if anything. Without a majority nothing can be done, and nothing is tried.
+/// Returns a repair plan for the region, if it needs one. Regions that cannot be scheduled, for
+/// example for lack of a quorum, are skipped.
 pub(crate) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<Plan> {
     if picture.is_workable(region) { check_workable(picture, region) } else { None }
 }
 
-/// The same of a region to which something can be done.
+/// Like [`check`], for a region that is already known to be schedulable.
 pub(crate) fn check_workable(picture: &Picture<'_>, region: &RegionInfo) -> Option<Plan> {
-    // A region that nobody can write to is the most urgent: its other replicas can wait.
+    // Restoring write availability takes priority over repairing replicas.
     let found = leader::check(picture, region).or_else(|| replica::check(picture, region));
     let (desc, change) = found?;
     let (cause, priority) = (Cause::Replica, Priority::High);

@@ -1,14 +1,15 @@
-//! Whether a region has the replicas that it should have.
+//! The replica checker, which keeps each region at its configured number of healthy replicas.
 //!
-//! One thing at a time: the next look at the region sees what that has led to. In this order:
+//! Each check plans at most one change, and the next check sees its result. The rules are applied
+//! in this order:
 //!
-//! 1. A joint change that nobody finishes is finished.
-//! 2. Too many voters: the worst goes.
-//! 3. A learner that somebody has left behind and that is of no use goes.
-//! 4. Too few voters: such a learner becomes one, or waits until it has caught up; or one comes, where it is furthest from
-//!    the others, on the store that holds least.
-//! 5. A voter on a store that is down or on its way out is replaced, by such a learner or by a new one.
-//! 6. Voters that are closer to each other than they need be, on one machine for example, are moved apart.
+//! 1. If the region was left in a joint configuration, leave it.
+//! 2. If there are too many voters, remove the worst one.
+//! 3. Remove any leftover learner that is not needed as a future voter.
+//! 4. If there are too few voters, promote a leftover learner once it has caught up. Without one,
+//!    add a peer on the least loaded of the best isolated stores.
+//! 5. Replace a voter on a down or offline store with a leftover learner or a new peer.
+//! 6. Move voters apart if they needlessly share a failure domain, such as a host.
 
 use std::cmp::Reverse;
 
@@ -37,7 +38,7 @@ pub(super) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'sta
     }
 
     let good = voters.iter().filter(|voter| !is_bad(voter)).count();
-    // The learners that will become voters, the one that can do so first in front.
+    // Select the learners to promote, with those that have caught up first.
     let mut heirs: Vec<&Peer> = learners
         .iter()
         .copied()
@@ -60,7 +61,7 @@ pub(super) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'sta
         return Some(("make-up-replica", Change::Add { store }));
     }
 
-    // The dead ones first: the others still help.
+    // Replace lost voters before offline ones, which still count towards the quorum.
     let bad = voters.iter().filter(|voter| is_bad(voter));
     let Some(bad) = bad.max_by_key(|voter| health.is_lost(region, voter)) else {
         return move_apart(picture, region);
@@ -76,7 +77,7 @@ pub(super) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'sta
     Some((desc, Change::Replace { from: bad.store_id, to }))
 }
 
-/// A voter moves if its region is then less likely to lose several at once.
+/// Moves a voter to another store if that improves the region's isolation.
 fn move_apart(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
     let may_move =
         |store| picture.is_settled(region, store) && picture.refuses_removal(store).is_none();
@@ -84,9 +85,9 @@ fn move_apart(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'static st
     Some(("move-to-better-location", Change::Replace { from, to }))
 }
 
-/// The store of the voter that is missed least: one that is lost, one that is on its way out, one on a silent store, one
-/// that has not caught up, one that is close to the others, the one on the store that holds most. What is left must have a
-/// majority.
+/// Returns the store of the best voter to remove, considering only removals that leave a healthy
+/// quorum. In order, it prefers a voter that is lost, on an offline store, on a disconnected store,
+/// lagging, poorly isolated, or on the most loaded store.
 fn worst(picture: &Picture<'_>, region: &RegionInfo, voters: &[&Peer]) -> Option<StoreId> {
     let health = &picture.health;
     let rank = |peer: &Peer| {

@@ -1,4 +1,4 @@
-//! A bag of regions: one of them is found by its number or taken at random in constant time.
+//! A multiset of region ids with constant-time insertion, removal and random sampling.
 
 use std::collections::HashMap;
 
@@ -6,11 +6,12 @@ use types::RegionId;
 
 use super::region_tree::Change;
 
-/// Regions in no order. One that is put in twice has to be taken out twice: a report may name a peer twice.
+/// An unordered multiset of region ids. Ids are reference-counted, because a heartbeat may list the
+/// same peer twice.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bag {
     list: Vec<RegionId>,
-    /// Where in the list, and how often it was put in.
+    /// Maps each id to its index in `list` and its reference count.
     places: HashMap<RegionId, (usize, usize)>,
 }
 
@@ -36,7 +37,7 @@ impl Bag {
     }
 
     fn remove(&mut self, id: RegionId) {
-        let (place, times) = self.places.get_mut(&id).expect("only what is there is taken out");
+        let (place, times) = self.places.get_mut(&id).expect("removed region should be in the multiset");
         *times -= 1;
         if *times > 0 {
             return;
@@ -45,7 +46,7 @@ impl Bag {
         self.places.remove(&id);
         self.list.swap_remove(place);
         if let Some(moved) = self.list.get(place) {
-            self.places.get_mut(moved).expect("the list names what is there").0 = place;
+            self.places.get_mut(moved).expect("every listed region should have a position").0 = place;
         }
     }
 }

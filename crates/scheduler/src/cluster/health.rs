@@ -1,8 +1,9 @@
-//! How stores and peers are, at a moment. Everything that decides about a peer asks here.
+//! The health of stores and peers at a point in time. All scheduling decisions use these
+//! definitions.
 //!
-//! A peer is *healthy* if it counts for a majority right now, and *lost* if nothing is expected of it any more. Between
-//! the two lies patience: a store that is silent for a minute is not worth copying its data, and must not be counted
-//! on either.
+//! A peer is *healthy* if it currently counts towards a quorum, and *lost* if it is not expected to
+//! come back. It can also be neither. A store that has been disconnected for a minute cannot be
+//! relied on, but does not yet justify re-replicating its data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,35 +15,38 @@ use types::{Peer, StoreId, limits, marks::mutant};
 use super::{KnownStore, RegionInfo, StoreState};
 use crate::ScheduleConfig;
 
-/// What the last heartbeat of a store says about it.
+/// A store's liveness, derived from its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
-    /// It was heard of recently.
+    /// The store sent a heartbeat recently.
     Serving,
-    /// It missed a heartbeat or two, has hung up, or has not sent any: nothing new goes there, and nothing is taken away.
+    /// The store has missed heartbeats, closed its stream, or not sent a heartbeat yet. It receives
+    /// no new peers or leaders, but its peers are not replaced.
     Disconnected,
-    /// It counts as gone, though it may come back.
+    /// The store has sent no heartbeat for `max_store_down_time`. Its peers are replaced, although
+    /// it may still come back.
     Down,
 }
 
-/// How stores and peers are.
+/// Evaluates the health of stores and peers at a point in time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health<'a> {
     pub(super) stores: &'a BTreeMap<StoreId, KnownStore>,
     pub(super) forgotten: &'a BTreeSet<StoreId>,
-    /// When this scheduler began: every living store could have registered since.
+    /// When this scheduler started. Liveness timeouts of unregistered stores are measured from
+    /// here.
     pub(super) began: Duration,
     pub(super) config: &'a ScheduleConfig,
     pub(super) now: Duration,
 }
 
 impl<'a> Health<'a> {
-    /// The store, unless nobody has registered it or it was forgotten.
+    /// Returns the store, or `None` if it is unregistered or purged.
     pub(crate) fn store(&self, id: StoreId) -> Option<&'a KnownStore> {
         self.stores.get(&id)
     }
 
-    /// Where a store is in its life; `None` if nobody has registered it.
+    /// Returns the store's lifecycle state, or `None` if it has never registered.
     pub(crate) fn state(&self, id: StoreId) -> Option<StoreState> {
         if self.forgotten.contains(&id) {
             return Some(StoreState::Tombstone);
@@ -50,7 +54,8 @@ impl<'a> Health<'a> {
         self.store(id).map(|known| known.store.state)
     }
 
-    /// How long a store has not been heard of: since its last heartbeat, or since it registered or the scheduler started.
+    /// Returns the time since the store's last heartbeat or, if it has sent none, since it
+    /// registered or the scheduler started.
     fn silence(&self, store: Option<&KnownStore>) -> Duration {
         let heard = match store {
             Some(known) => known.heard.unwrap_or(self.now),
@@ -59,14 +64,15 @@ impl<'a> Health<'a> {
         self.now.saturating_sub(heard)
     }
 
-    /// Whether it should have been heard of.
+    /// Returns whether the store has not been seen for `store_disconnect_time`.
     pub(crate) fn is_silent(&self, id: StoreId) -> bool {
         self.config.store_disconnect_time < self.silence(self.store(id))
     }
 
-    /// What its last heartbeat says. Before the first one nothing is expected of a store, and nothing held against it.
+    /// Returns the store's liveness. A store that has not sent its first heartbeat is disconnected,
+    /// not down, until `max_store_down_time` has passed.
     pub(crate) fn liveness(&self, id: StoreId) -> Liveness {
-        // Every look at a region asks this several times.
+        // This runs several times per region check, so look the store up only once.
         let store = self.store(id);
         let silence = self.silence(store);
         let is_known = store.is_some_and(|known| known.stats.is_some());
@@ -81,20 +87,21 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Whether the disk of a store is so full that it refuses writes to what it leads. A disk that is smaller than what must
-    /// be free on it is one that nobody has measured.
+    /// Returns whether the store's disk is so full that its leaders reject writes. A capacity below
+    /// the reserved space is treated as unknown.
     pub(crate) fn is_full(&self, id: StoreId) -> bool {
         let reserve = limits::DISK_RESERVE_BYTES;
         let stats = self.store(id).and_then(|known| known.stats.as_ref());
         stats.is_some_and(|stats| reserve <= stats.capacity && stats.available < reserve)
     }
 
-    /// Whether a store is in service and was heard of recently.
+    /// Returns whether the store is up and has sent a heartbeat recently.
     pub(crate) fn is_serving(&self, id: StoreId) -> bool {
         self.state(id) == Some(StoreState::Up) && self.liveness(id) == Liveness::Serving
     }
 
-    /// Whether a peer counts for a majority right now: it has caught up and its store is there.
+    /// Returns whether a peer currently counts towards a quorum, i.e. it has caught up and its
+    /// store is live.
     pub(crate) fn is_healthy(&self, region: &RegionInfo, peer: &Peer) -> bool {
         let there = matches!(self.state(peer.store_id), Some(StoreState::Up | StoreState::Offline))
             && self.liveness(peer.store_id) == Liveness::Serving;
@@ -103,8 +110,9 @@ impl<'a> Health<'a> {
             && !region.down_peers.iter().any(|(down, _)| down.id == peer.id)
     }
 
-    /// Whether nothing is expected of a peer any more. A scheduler that was restored from an old copy may never hear of a
-    /// store that died since.
+    /// Returns whether a peer is not expected to come back. This includes peers on unregistered
+    /// stores, because a scheduler restored from an old backup may never see a store that has since
+    /// failed.
     pub(crate) fn is_lost(&self, region: &RegionInfo, peer: &Peer) -> bool {
         match self.state(peer.store_id) {
             Some(StoreState::Tombstone) => true,
@@ -119,12 +127,12 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Whether a peer's store is on its way out.
+    /// Returns whether the peer's store is offline, i.e. being decommissioned.
     pub(crate) fn is_leaving(&self, peer: &Peer) -> bool {
         self.state(peer.store_id) == Some(StoreState::Offline)
     }
 
-    /// Whether these voters of a region could decide anything: more than half of them are healthy.
+    /// Returns whether a majority of the given voters is healthy.
     pub(crate) fn has_majority<'p>(
         &self,
         region: &RegionInfo,
@@ -139,7 +147,8 @@ impl<'a> Health<'a> {
     }
 }
 
-/// Whether a peer lags behind so far that it does not count.
+/// Returns whether the leader reports the peer as pending, i.e. lagging too far to count towards a
+/// quorum.
 pub(crate) fn is_pending(region: &RegionInfo, peer: &Peer) -> bool {
     if mutant!("pending_peers_count") {
         return false;

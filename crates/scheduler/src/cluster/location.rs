@@ -1,7 +1,8 @@
-//! Where stores are, and how far from each other the replicas of a region: one machine, one rack, one zone may fail.
+//! Failure domains (zone, rack, host) and the isolation of a region's replicas across them.
 //!
-//! Stores say it with labels; which of them count, from the largest place to the smallest, is a setting. A store that has
-//! none of these is where its address says: on a machine, which is told from others by its host.
+//! Stores describe their location with labels. The `location_labels` setting lists the label keys
+//! to use, from the largest failure domain to the smallest. A store with none of these labels is
+//! located by the host part of its address.
 
 use std::cmp::Reverse;
 
@@ -10,22 +11,23 @@ use types::{Peer, PeerRole, StoreId};
 use super::{Health, Picture, RegionInfo, Store};
 use crate::{ScheduleConfig, Scheduler};
 
-/// How well a store is separated from others: of how many at each level, from the largest place to the smallest. Larger is
-/// better.
+/// A store's isolation score: for each level, the number of other replicas that are in a different
+/// failure domain. Levels are ordered from largest to smallest. Higher is better.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Isolation(Vec<usize>);
 
-/// How two stores are related.
+/// The relative location of two stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
-    /// The first level at which they are in different places.
+    /// The stores are in different failure domains from this level down.
     ApartFrom(usize),
-    /// They may fail together.
+    /// The stores may share a failure domain at every level.
     Together,
 }
 
 impl ScheduleConfig {
-    /// The levels of places: those of the labels; without any, machines alone.
+    /// Returns the number of failure domain levels: one per location label, or just the host if
+    /// there are no labels.
     fn levels(&self) -> usize {
         self.location_labels.len().max(1)
     }
@@ -41,19 +43,21 @@ impl ScheduleConfig {
         }
         let are_apart = |label: &String| match (value(one, label), value(other, label)) {
             (Some(one), Some(other)) => !one.eq_ignore_ascii_case(other),
-            // As PD has it: who does not say where he is may be anywhere.
+            // As in PD, a missing label is assumed to match any value.
             _ => false,
         };
         labels.iter().position(are_apart).map_or(Relation::Together, Relation::ApartFrom)
     }
 
-    /// The level at which replicas have to be in different places, if there is one.
+    /// Returns the level at which replicas must be in different failure domains, if
+    /// `isolation_level` is set.
     fn required_level(&self) -> Option<usize> {
         let level = self.isolation_level.as_ref()?;
         self.location_labels.iter().position(|label| label == level)
     }
 
-    /// How many of these stores may have replicas of one region.
+    /// Returns how many replicas of one region these stores can hold without violating
+    /// `isolation_level`.
     pub(crate) fn places<'a>(&self, stores: impl Iterator<Item = &'a Store>) -> usize {
         let Some(required) = self.required_level() else { return stores.count() };
         let mut apart: Vec<&Store> = Vec::new();
@@ -75,14 +79,15 @@ fn value<'a>(store: &'a Store, label: &str) -> Option<&'a str> {
     labels.clone().find(|(key, _)| key.eq_ignore_ascii_case(label)).map(|(_, value)| &value[..])
 }
 
-/// The machine of an address. Names of stores inside of one process are all different.
+/// Returns the host part of an address. In-process stores have distinct names without a port, so
+/// each counts as its own host.
 fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 impl Scheduler {
-    /// Whether a region loses its majority if one machine fails, or whatever the last of the labels that say where stores are
-    /// stands for.
+    /// Returns whether the region would lose its quorum if a single host failed. With location
+    /// labels, this refers to the smallest configured failure domain.
     pub fn stops_with_a_machine(&self, region: &RegionInfo) -> bool {
         let (health, config) = (self.health(), self.schedule_config());
         let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
@@ -95,7 +100,7 @@ impl Scheduler {
 }
 
 impl Health<'_> {
-    /// Stores of these peers, but of the one on `except`.
+    /// Returns the stores of the given peers, excluding `except`.
     fn others<'p>(
         &self,
         peers: impl IntoIterator<Item = &'p Peer>,
@@ -107,7 +112,7 @@ impl Health<'_> {
 }
 
 impl Picture<'_> {
-    /// How well `store` is separated from the members of a region, but the one on `except`.
+    /// Returns how well `store` is isolated from the region's peers, ignoring the peer on `except`.
     pub(crate) fn isolation(
         &self,
         region: &RegionInfo,
@@ -119,14 +124,16 @@ impl Picture<'_> {
         let others = region.region.peers.iter().filter(|peer| peer.store_id != store);
         for other in self.health.others(others, except) {
             if let Relation::ApartFrom(level) = self.config.relation(&known.store, other) {
-                // Who is in another zone is in another rack as well.
+                // Stores in different zones are also in different racks, and so on for all lower
+                // levels.
                 apart[level..].iter_mut().for_each(|count| *count += 1);
             }
         }
         Isolation(apart)
     }
 
-    /// Whether the setting that replicas must not share a place forbids `store` to join a region in place of `except`.
+    /// Returns whether placing a peer on `store`, in place of the one on `except`, would violate
+    /// `isolation_level`.
     pub(crate) fn is_too_close(
         &self,
         region: &RegionInfo,
@@ -138,8 +145,8 @@ impl Picture<'_> {
         self.isolation(region, store, except).0[required] < others.count()
     }
 
-    /// The member of a region that is to move so that its replicas are further apart, and where to. `None`: they are as far
-    /// apart as they can be.
+    /// Returns the source and target stores of a peer move that improves the region's isolation, or
+    /// `None` if there is no such move.
     pub(crate) fn better_place(
         &self,
         region: &RegionInfo,
@@ -148,9 +155,9 @@ impl Picture<'_> {
         let others = region.region.peers.len() - 1;
         let stores = region.region.peers.iter().map(|peer| peer.store_id);
         let placed = stores.map(|store| (self.isolation(region, store, store), store));
-        // Mostly all are in different zones, and nothing has to be compared.
+        // Usually all peers are in different zones, which leaves no candidates to evaluate.
         let mut close: Vec<_> = placed.filter(|(isolation, _)| isolation.0[0] < others).collect();
-        // Leaders stay, if others can move.
+        // Among equally isolated peers, prefer moving a follower over the leader.
         close.sort_by_cached_key(|(isolation, store)| {
             (isolation.clone(), region.is_led_by(*store), Reverse(self.load(*store).weight))
         });
@@ -196,8 +203,8 @@ mod tests {
         assert_eq!(relation(&here, &[("host", "h1"), ("zone", "Z1")]), Relation::Together);
         assert_eq!(relation(&here, &[("host", "h2"), ("zone", "z1")]), Relation::ApartFrom(1));
         assert_eq!(relation(&here, &[("host", "h1"), ("zone", "z2")]), Relation::ApartFrom(0));
-        assert_eq!(relation(&here, &[("zone", "z1")]), Relation::Together, "it may be anywhere");
-        assert_eq!(relation(&here, &[("disk", "ssd")]), Relation::ApartFrom(1), "by the address");
+        assert_eq!(relation(&here, &[("zone", "z1")]), Relation::Together, "a missing label should match any value");
+        assert_eq!(relation(&here, &[("disk", "ssd")]), Relation::ApartFrom(1), "an unlabelled store should be located by its address");
     }
 
     #[test]

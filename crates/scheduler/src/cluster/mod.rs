@@ -1,10 +1,12 @@
-//! What we believe of the cluster: its stores, its regions, its settings. And whom we believe.
+//! The scheduler's metadata about stores, regions and cluster settings, and the validation of
+//! updates to it.
 //!
-//! A store speaks for itself; the leader of a region speaks for the region. Reports overtake each other, so a region's
-//! report counts only if its epoch is not older than what is known about the same keys.
+//! Each store reports its own metadata, and each region is reported by its leader. Heartbeats can
+//! be reordered, so a region heartbeat is accepted only if its epoch is not older than that of the
+//! cached regions in the same key range.
 //!
-//! This file only judges. What is accepted becomes a record, and the record changes the state (`scheduler.rs`). What
-//! is to be done about it is decided elsewhere (`checker/`, `balance/`), from a [`Picture`].
+//! This file only validates. Accepted updates become records, which `scheduler.rs` applies to the
+//! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
 
 mod bag;
 mod health;
@@ -31,10 +33,10 @@ pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
 
 use crate::{Error, Now, Result, ScheduleConfig};
 
-/// Settings of the whole cluster that clients may read and change.
+/// Cluster-wide settings that clients can read and change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// How many peers a region should have.
+    /// The desired number of replicas per region (PD's `max-replicas`).
     pub max_peer_count: u32,
 }
 
@@ -44,63 +46,72 @@ impl Default for ClusterConfig {
     }
 }
 
-/// What we believe of the cluster.
+/// The scheduler's metadata about the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cluster {
-    /// Whether the first store has joined.
+    /// Whether the first store has bootstrapped the cluster.
     pub(crate) bootstrapped: bool,
-    /// A store has asked for API mode v1 and is about to join. Not recorded: older binaries could not read such a record, and
-    /// the store's mode is checked again when it joins.
+    /// Whether a store has requested API mode v1 and is about to join. This is not persisted,
+    /// because older binaries could not decode such a record and the store's mode is checked again
+    /// when it joins.
     pub(crate) is_v1_reserved: bool,
-    /// What its programs may write.
+    /// The cluster's feature level, which determines the formats that nodes may write.
     pub(crate) level: FeatureLevel,
     pub(crate) config: ClusterConfig,
-    /// What kind of data the first write made it hold.
+    /// The key mode (raw or transactional) pinned by the first write.
     pub(crate) key_mode: Option<KeyMode>,
     pub(crate) stores: BTreeMap<StoreId, KnownStore>,
-    /// Stores that are gone for good and of which nothing but the id is kept. Ids are never used again.
+    /// The ids of purged tombstone stores, kept so that they are never accepted again.
     pub(crate) forgotten: BTreeSet<StoreId>,
     pub(crate) regions: RegionTree,
-    /// When this scheduler was told the time first. Not recorded.
+    /// The time of the first tick after startup. Not persisted.
     pub(crate) began: Option<Duration>,
 }
 
-/// A store, without what the regions say about it.
+/// A registered store's metadata and heartbeat state. Its region counts are kept in the region
+/// tree.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownStore {
     pub(crate) store: Store,
     pub(crate) stats: Option<StoreStats>,
     pub(crate) last_heartbeat: Option<Now>,
-    /// Up to where it has said to know all commits, since this scheduler was started; zero: it has not.
+    /// The last resolved timestamp that the store reported since the scheduler started, or zero if
+    /// none.
     pub(crate) resolved_ts: TimeStamp,
-    /// From when on its silence counts: its last heartbeat, or when this scheduler first knew it.
+    /// The time from which liveness timeouts are measured: the last heartbeat, or when this
+    /// scheduler first saw the store.
     pub(crate) heard: Option<Duration>,
-    /// The newest feature level that it has said to know since this scheduler was started.
+    /// The highest supported feature level that the store reported since the scheduler started.
     pub(crate) knows: FeatureLevel,
-    /// That of its newest data. `None`: it has never said any.
+    /// The latest incarnation of the store's data directory, or `None` if it has never reported
+    /// one.
     pub(crate) incarnation: Option<Incarnation>,
-    /// It has hung up since its last heartbeat ([`Scheduler::store_hung_up`](crate::Scheduler::store_hung_up)).
+    /// Whether the store's stream has closed since its last heartbeat (see
+    /// [`Scheduler::store_stream_closed`](crate::Scheduler::store_stream_closed)).
     pub(crate) has_hung_up: bool,
 }
 
-/// What an address in a store's registration is worth.
+/// Whether the address in a store's registration has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// The store answers there, so nobody else does.
+    /// The store responded to a probe at the address, so no other store is running there.
     Proven,
-    /// It says so.
+    /// The address has not been verified by a probe.
     Unproven,
 }
 
-/// What is new in a region's report.
+/// The most significant change in a region heartbeat. Variants are ordered by increasing
+/// significance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum News {
     Nothing,
-    /// Sizes, flows, pending and down peers: the next report brings them again.
+    /// Only sizes, traffic, or pending and down peers changed. These are not persisted, since every
+    /// heartbeat repeats them.
     Statistics,
-    /// Its leader, which clients want to know at once after a restart.
+    /// The leader changed. This is persisted so that clients can be routed immediately after a
+    /// restart.
     Leader,
-    /// Its range, epoch or peers.
+    /// The key range, epoch or peers changed.
     Region,
 }
 
@@ -109,7 +120,8 @@ impl Cluster {
         if self.bootstrapped { Ok(()) } else { Err(Error::NotBootstrapped) }
     }
 
-    /// Whether `store` and `regions` can be the first. No regions: the store will report them.
+    /// Validates a bootstrap request. `regions` may be empty, in which case the store reports them
+    /// in heartbeats.
     pub(crate) fn check_bootstrap(&self, store: &Store, regions: &[Region]) -> Result<()> {
         if self.bootstrapped {
             return Err(Error::AlreadyBootstrapped);
@@ -122,19 +134,19 @@ impl Cluster {
             check_region(region)?;
             let [peer] = region.peers[..] else {
                 return Err(Error::invalid(format!(
-                    "region {} must have one peer at first",
+                    "cannot bootstrap: region {} must have exactly one peer",
                     region.id
                 )));
             };
             if peer.store_id != store.id {
                 return Err(Error::invalid(format!(
-                    "region {} is not on store {}",
+                    "cannot bootstrap: the peer of region {} is not on store {}",
                     region.id, store.id
                 )));
             }
             if !ids.insert(region.id) || !peers.insert(peer.id) {
                 return Err(Error::invalid(format!(
-                    "region {} or its peer has the id of another",
+                    "cannot bootstrap: region {} has a duplicate region id or peer id",
                     region.id
                 )));
             }
@@ -144,7 +156,7 @@ impl Cluster {
             };
             if !begins_there {
                 return Err(Error::invalid(format!(
-                    "region {} does not begin where the one before ends",
+                    "cannot bootstrap: region {} leaves a gap or overlaps the previous region",
                     region.id
                 )));
             }
@@ -152,14 +164,14 @@ impl Cluster {
         }
         match end_so_far {
             Some(end) if !end.is_empty() => {
-                Err(Error::invalid("the regions do not reach the end of the keys"))
+                Err(Error::invalid(format!("cannot bootstrap: the regions of store {} do not cover the end of the key range", store.id)))
             }
             _ => Ok(()),
         }
     }
 
-    /// What changes when `store` registers: itself, and a store that it takes the place of. Nothing changes if all of
-    /// that is known.
+    /// Validates a store registration and returns the stores to update: `store` itself, and any
+    /// store that it displaces from its address. Returns no stores if nothing changes.
     pub(crate) fn check_put_store(
         &self,
         store: Store,
@@ -176,21 +188,24 @@ impl Cluster {
         let others =
             self.stores.values().map(|known| &known.store).filter(|other| other.id != store.id);
         for other in others.filter(|other| other.state != StoreState::Tombstone) {
-            // Stores may swap addresses, so the previous holder may come back elsewhere, even if it holds no region.
+            // Stores may swap addresses, so the previous holder may come back elsewhere, even if it
+            // has no regions.
             let has_moved = known.is_some_and(|known| known.address != store.address);
             if other.address != store.address || (has_moved && claim == Claim::Proven) {
                 continue;
             }
-            // A machine that lost its disk comes back with a new id.
+            // A machine that lost its disk comes back with a new store id.
             let holds_nothing = self.regions.of_store(other.id).regions == 0;
             let is_empty = holds_nothing && health.is_silent(other.id);
             was_only_away |= claim == Claim::Proven && holds_nothing && store.id < other.id;
             let state = match claim {
-                // Of what was there nothing is missing.
+                // The old store has no data to lose.
                 _ if is_empty => StoreState::Tombstone,
-                // A store that has only moved says nothing about the one that was there: that may come back elsewhere.
+                // An existing store at a new address does not imply that the old one is lost. It
+                // may come back elsewhere.
                 Claim::Proven if known.is_some() => continue,
-                // Its replicas need not be waited for any longer.
+                // The old store's disk is gone, so move its replicas without waiting for it to be
+                // declared down.
                 Claim::Proven => StoreState::Offline,
                 Claim::Unproven => {
                     return Err(Error::AddressTaken { address: store.address, owner: other.id });
@@ -200,8 +215,10 @@ impl Cluster {
                 changed.push(Store { state, ..other.clone() });
             }
         }
-        // A store that starts again says "up", and does not know that somebody is sending it away. That is over if it was for a
-        // newcomer at its address who has got nothing since: the machine was started without its disk, and has it again.
+        // A restarting store always reports itself as up, so keep the recorded state in case it is
+        // being decommissioned. The exception is a store that was displaced by a newer, still empty
+        // store at the same address. That means the machine was started without its disk and now
+        // has it back.
         let state = match known {
             Some(known) if !was_only_away => known.state,
             _ => store.state,
@@ -213,13 +230,13 @@ impl Cluster {
         Ok(changed)
     }
 
-    /// How stores and peers are at `now`.
+    /// Returns the health of stores and peers at time `now`.
     pub(crate) fn health<'a>(&'a self, config: &'a ScheduleConfig, now: Duration) -> Health<'a> {
         let began = self.began.unwrap_or(now);
         Health { stores: &self.stores, forgotten: &self.forgotten, began, config, now }
     }
 
-    /// The store, if it may report anything.
+    /// Returns the store that sent a request, or an error if it is unknown or a tombstone.
     pub(crate) fn check_reporting_store(&mut self, id: StoreId) -> Result<&mut KnownStore> {
         self.check_bootstrapped()?;
         if self.forgotten.contains(&id) {
@@ -232,7 +249,7 @@ impl Cluster {
         Ok(known)
     }
 
-    /// Whether to believe a region's report, and what is new in it.
+    /// Validates a region heartbeat, rejecting stale ones, and returns what it changes.
     pub(crate) fn check_region_heartbeat(&mut self, report: &RegionInfo) -> Result<News> {
         self.check_bootstrapped()?;
         let region = &report.region;
@@ -253,7 +270,7 @@ impl Cluster {
         {
             return Err(stale(&known.region));
         }
-        // Nothing of the region has changed since, but another has led it.
+        // The epoch is unchanged, but the heartbeat is from a leader of an earlier term.
         if let Some(known) = known
             && region.epoch == known.region.epoch
             && (1..known.term).contains(&report.term)
@@ -292,16 +309,17 @@ impl Cluster {
     }
 }
 
-/// Whether the same region has been further already.
+/// Returns whether `epoch` is older than the `known` epoch of the same region.
 pub(crate) fn is_behind(epoch: RegionEpoch, known: RegionEpoch) -> bool {
     epoch.version < known.version || epoch.conf_ver < known.conf_ver
 }
 
-/// Whether another region has taken these keys since.
+/// Returns whether an overlapping region with epoch `other` has since taken over this region's
+/// keys.
 ///
-/// Keys change hands by splits and merges only, which raise the version above that of all who take part. Membership
-/// counts within one region: after a merge the heir may have fewer changes behind it than the region that it swallowed,
-/// and must be believed all the same.
+/// Keys move between regions only through splits and merges, which raise the version above that of
+/// all regions involved. `conf_ver` only breaks ties, because it is meaningful only within one
+/// region. A merge target may have a lower `conf_ver` than its source and must still be accepted.
 fn is_overtaken(epoch: RegionEpoch, other: RegionEpoch) -> bool {
     (epoch.version, epoch.conf_ver) < (other.version, other.conf_ver)
 }
@@ -317,13 +335,13 @@ fn check_region(region: &Region) -> Result<()> {
     }
     if region.range.is_empty() {
         let (start, end) = (key::display(start), key::display(end));
-        return Err(Error::invalid(format!("region {} has no keys: [{start}, {end})", region.id)));
+        return Err(Error::invalid(format!("region {} has an empty key range [{start}, {end})", region.id)));
     }
     if region.peers.is_empty() {
         return Err(Error::invalid(format!("region {} has no peers", region.id)));
     }
     if region.peers.iter().any(|peer| peer.id == PeerId(0) || peer.store_id == StoreId(0)) {
-        return Err(Error::invalid(format!("region {} has a peer with a zero id", region.id)));
+        return Err(Error::invalid(format!("region {} has a peer with a zero peer id or store id", region.id)));
     }
     Ok(())
 }

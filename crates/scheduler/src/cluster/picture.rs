@@ -1,10 +1,11 @@
-//! The picture that decisions are made from: what is believed, and what is already under way.
+//! The cluster view that scheduling decisions are based on: the cached metadata plus the influence
+//! of running operators.
 //!
-//! A decision is a function of a picture and, where it has to choose among equals, of random numbers. It changes
-//! nothing: what it wants is a [`Plan`](crate::operator::Plan).
+//! A decision is a pure function of the view and of a random number generator used to break ties.
+//! It returns a [`Plan`](crate::operator::Plan) and changes nothing.
 //!
-//! What is under way counts as done: a peer that is being added weighs on its store from the moment the operator
-//! exists. Otherwise everything would go to the store that is empty now.
+//! Running operators are counted as if they had finished, so a new peer adds to its store's load as
+//! soon as the operator starts. Otherwise, every decision would pick the same empty store.
 
 use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
@@ -15,30 +16,30 @@ use super::{
 };
 use crate::{ScheduleConfig, operator::Operators};
 
-/// What decisions are made from.
+/// A read-only view of the cluster for making scheduling decisions.
 #[derive(Debug)]
 pub(crate) struct Picture<'a> {
     pub(crate) health: Health<'a>,
     pub(crate) regions: &'a RegionTree,
     pub(crate) config: &'a ScheduleConfig,
-    /// How many voters a region should have.
+    /// The desired number of voters per region.
     pub(crate) max_replicas: usize,
     operators: &'a Operators,
     loads: BTreeMap<StoreId, Load>,
-    /// Stores that may get a new peer, the one that holds least in front. Worked out when it is first asked for.
+    /// The stores that can receive a new peer, least loaded first. Computed lazily.
     targets: OnceCell<Vec<StoreId>>,
 }
 
-/// What a store holds once everything that is under way is done.
+/// A store's load after all running operators have finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Load {
-    /// The sum of the weights of its regions.
+    /// The total weight of the store's regions.
     pub(crate) weight: i64,
-    /// Regions that it leads.
+    /// The number of leaders on the store.
     pub(crate) leaders: i64,
-    /// Peers on their way to it.
+    /// The number of peers being added to the store.
     pub(crate) adding: usize,
-    /// Peers on their way out of it.
+    /// The number of peers being removed from the store.
     pub(crate) removing: usize,
 }
 
@@ -69,8 +70,8 @@ impl<'a> Picture<'a> {
         Picture { health, regions, config, max_replicas, operators, loads, targets }
     }
 
-    /// Says what stores hold, in place of the regions that are known. For decisions about clusters that nobody wants
-    /// to make up region by region.
+    /// Overrides the store loads, so that tests can describe a cluster without creating all of its
+    /// regions.
     #[cfg(feature = "testing")]
     pub(crate) fn pretend(&mut self, loads: &BTreeMap<StoreId, Load>) {
         for (id, pretended) in loads {
@@ -81,12 +82,12 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// What `store` holds once everything that is under way is done.
+    /// Returns the load of `store` after all running operators have finished.
     pub(crate) fn load(&self, store: StoreId) -> Load {
         self.loads.get(&store).copied().unwrap_or_default()
     }
 
-    /// Stores that may get a new peer, the one that holds least in front.
+    /// Returns the stores that can receive a new peer, least loaded first.
     pub(crate) fn targets(&self) -> &[StoreId] {
         self.targets.get_or_init(|| {
             let may_get = |store: &StoreId| self.refuses_peer(*store).is_none();
@@ -96,23 +97,25 @@ impl<'a> Picture<'a> {
         })
     }
 
-    /// All stores that are not gone for good, by id.
+    /// Returns the ids of all non-tombstone stores in ascending order.
     pub(crate) fn stores(&self) -> impl Iterator<Item = StoreId> {
         self.loads.keys().copied()
     }
 
-    /// Whether something is being done to a region.
+    /// Returns whether the region has a running operator.
     pub(crate) fn has_operator(&self, region: RegionId) -> bool {
         !mutant!("several_operators_for_a_region") && self.operators.get(region).is_some()
     }
 
-    /// Whether anything can be done to a region: its leader is there and reports, it has a majority, and no peer is on
-    /// a store that may still register.
+    /// Returns whether a region can be scheduled. It needs a live leader that sent a recent
+    /// heartbeat, and a healthy quorum. It must have no peer on an unregistered store that may
+    /// still register.
     pub(crate) fn is_workable(&self, region: &RegionInfo) -> bool {
         self.is_workable_since(region, self.regions.reported_at(region.region.id))
     }
 
-    /// The same of a region whose leader last reported then.
+    /// Like `is_schedulable`, but takes the time of the region's last heartbeat instead of looking
+    /// it up.
     pub(crate) fn is_workable_since(
         &self,
         region: &RegionInfo,
@@ -130,8 +133,9 @@ impl<'a> Picture<'a> {
                 .has_majority(region, peers.iter().filter(|peer| peer.role != PeerRole::Learner))
     }
 
-    /// Whether a region is settled, so that its peer on `leaving` may move: it has all its voters and nothing else, and all
-    /// of them are healthy. The one that is to go need not have caught up.
+    /// Returns whether the region is stable enough to move its peer on `leaving`. It must have
+    /// exactly `max_replicas` peers, all of them healthy voters. The peer on `leaving` may be
+    /// pending.
     pub(crate) fn is_settled(&self, region: &RegionInfo, leaving: StoreId) -> bool {
         let peers = &region.region.peers;
         peers.len() == self.max_replicas

@@ -1,10 +1,11 @@
-//! The regions by key and by id, and who holds how many of them.
+//! The region cache, indexed by key, region id and store.
 //!
-//! Invariant: no two regions share a key. A region that comes in takes the place of all that it overlaps; what they
-//! had beyond it is a hole until somebody reports it. Splits and merges are reported by several stores in any order,
-//! so holes are normal and short.
+//! Invariant: cached regions never overlap. Inserting a region evicts every region that it
+//! overlaps. Any remaining part of an evicted range is a gap until a heartbeat covers it.
+//! Short-lived gaps are normal, because the regions of a split or merge are reported by different
+//! stores in any order.
 //!
-//! The tree decides nothing: whether a report is too old to be believed is `cluster/mod.rs`'s business.
+//! The tree does not validate its input. Stale heartbeats are rejected in `cluster/mod.rs`.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,108 +18,111 @@ use types::{Bytes, KeyRange, Peer, PeerRole, Region, RegionId, StoreId, limits, 
 
 use super::bag::Bag;
 
-/// What is known of a region.
+/// A region's metadata and the statistics from its last heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionInfo {
-    /// Its range, epoch and peers.
+    /// The region's key range, epoch and peers.
     pub region: Region,
-    /// Who leads it, as far as known.
+    /// The region's leader, if known.
     pub leader: Option<Peer>,
-    /// The term of that leader; 0 if unknown.
+    /// The leader's Raft term, or 0 if unknown.
     pub term: u64,
-    /// Peers that lag behind so far that they do not count.
+    /// The peers that lag too far behind to count towards a quorum.
     pub pending_peers: Vec<Peer>,
-    /// Peers that do not answer, and for how many seconds.
+    /// The peers that are not responding to the leader, each with its downtime in seconds.
     pub down_peers: Vec<(Peer, u64)>,
-    /// About how many bytes it has.
+    /// The approximate size of the region in bytes.
     pub approximate_size: u64,
-    /// About how many keys it has.
+    /// The approximate number of keys in the region.
     pub approximate_keys: u64,
-    /// Bytes written since the last report.
+    /// Bytes written since the previous heartbeat.
     pub bytes_written: u64,
-    /// Bytes read since the last report.
+    /// Bytes read since the previous heartbeat.
     pub bytes_read: u64,
-    /// Keys written since the last report.
+    /// Keys written since the previous heartbeat.
     pub keys_written: u64,
-    /// Keys read since the last report.
+    /// Keys read since the previous heartbeat.
     pub keys_read: u64,
 }
 
 impl RegionInfo {
-    /// What the region counts for when stores are compared: its size, but at least
-    /// [`REGION_WEIGHT_MIN`](limits::REGION_WEIGHT_MIN), so that empty regions are spread by their number.
+    /// Returns the region's weight for balancing. This is its approximate size, clamped to at least
+    /// [`REGION_WEIGHT_MIN`](limits::REGION_WEIGHT_MIN) so that empty regions are balanced by
+    /// count.
     pub(crate) fn weight(&self) -> i64 {
         let weight =
             self.approximate_size.clamp(limits::REGION_WEIGHT_MIN, limits::REGION_WEIGHT_MAX);
         weight.cast_signed()
     }
 
-    /// Whether `store_id` has the leader, as far as known.
+    /// Returns whether the region's last known leader is on `store_id`.
     pub(crate) fn is_led_by(&self, store_id: StoreId) -> bool {
         self.leader.is_some_and(|leader| leader.store_id == store_id)
     }
 
-    /// Whether a change of several peers is half done: the old and the new voters both decide.
+    /// Returns whether the region is in a joint configuration, in which both the old and the new
+    /// voters must reach a quorum.
     pub(crate) fn is_joint(&self) -> bool {
         self.region.peers.iter().any(|peer| is_joint(peer.role))
     }
 }
 
-/// Whether a peer of that role is in the middle of a joint change.
+/// Returns whether the role only occurs in a joint configuration.
 pub(crate) fn is_joint(role: PeerRole) -> bool {
     matches!(role, PeerRole::IncomingVoter | PeerRole::DemotingVoter)
 }
 
-/// What a store holds, by the reports of its regions' leaders.
+/// A store's region counts and sizes, aggregated from region heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreRegions {
-    /// Regions with a peer there.
+    /// The number of regions with a peer on the store.
     pub regions: u64,
-    /// Regions that are led there.
+    /// The number of regions whose leader is on the store.
     pub leaders: u64,
-    /// Regions whose peer there lags behind.
+    /// The number of pending peers on the store.
     pub pending: u64,
-    /// Bytes of the regions with a peer there.
+    /// The total size in bytes of the regions with a peer on the store.
     pub region_bytes: u64,
-    /// Bytes of the regions that are led there.
+    /// The total size in bytes of the regions whose leader is on the store.
     pub leader_bytes: u64,
 }
 
-/// What part a store has in a region.
+/// The role that a store has in a region, used to sample regions for balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
-    /// It has the leader.
+    /// The store has the region's leader.
     Leader,
-    /// It has a voter that does not lead.
+    /// The store has a voter that is not the leader.
     Follower,
-    /// It has a peer that lags behind.
+    /// The store has a pending peer.
     Pending,
 }
 
-/// The regions by key, by id and by store.
+/// The cached regions, indexed by start key, region id and store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionTree {
     by_start: BTreeMap<Bytes, Known>,
     start_by_id: HashMap<RegionId, Bytes>,
     by_store: BTreeMap<StoreId, Held>,
-    /// How many have reported since the scheduler was started.
+    /// The number of regions that have sent a heartbeat since the scheduler started.
     reported: usize,
 }
 
 #[derive(Clone, Debug)]
 struct Known {
     info: Arc<RegionInfo>,
-    /// When its leader last reported; `None` if it is known from the log only.
+    /// The time of the last heartbeat, or `None` if the region has not sent one since it was loaded
+    /// from the log or a split report.
     reported_at: Option<Duration>,
 }
 
-/// What a store holds, with what only decisions ask for.
+/// Per-store aggregates and region indexes.
 #[derive(Clone, Debug, Default)]
 struct Held {
     counts: StoreRegions,
-    /// The sum of the weights of its regions.
+    /// The total weight of the store's regions.
     weight: i64,
-    /// How many of its regions have reported since the scheduler was started.
+    /// The number of the store's regions that have sent a heartbeat since the scheduler started.
     reported: u64,
     leaders: Bag,
     followers: Bag,
@@ -126,12 +130,12 @@ struct Held {
 }
 
 impl RegionTree {
-    /// The region with that id.
+    /// Returns the region with the given id.
     pub(crate) fn get(&self, id: RegionId) -> Option<&Arc<RegionInfo>> {
         self.known(id).map(|known| &known.info)
     }
 
-    /// The same, and when its leader last reported.
+    /// Returns the region with the given id and the time of its last heartbeat.
     pub(crate) fn get_with_time(
         &self,
         id: RegionId,
@@ -139,24 +143,25 @@ impl RegionTree {
         self.known(id).map(|known| (&known.info, known.reported_at))
     }
 
-    /// When the leader of that region last reported; `None` if it did not since the scheduler was started.
+    /// Returns the time of the region's last heartbeat, or `None` if it has not sent one since the
+    /// scheduler started.
     pub(crate) fn reported_at(&self, id: RegionId) -> Option<Duration> {
         self.known(id)?.reported_at
     }
 
     fn known(&self, id: RegionId) -> Option<&Known> {
         let start = self.start_by_id.get(&id)?;
-        Some(self.by_start.get(start).expect("ids and starts name the same regions"))
+        Some(self.by_start.get(start).expect("the id and key indexes should be consistent"))
     }
 
-    /// The region that has `key`.
+    /// Returns the region that contains `key`.
     pub(crate) fn find(&self, key: &[u8]) -> Option<&Arc<RegionInfo>> {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
         let (_, known) = self.by_start.range::<[u8], _>(up_to_key).next_back()?;
         known.info.region.range.contains(key).then_some(&known.info)
     }
 
-    /// The region that ends where the region that has `key` begins.
+    /// Returns the region immediately before the one that contains `key`.
     pub(crate) fn find_previous(&self, key: &[u8]) -> Option<&Arc<RegionInfo>> {
         let start = &self.find(key)?.region.range.start;
         let before = (Bound::Unbounded, Bound::Excluded(&start[..]));
@@ -164,7 +169,8 @@ impl RegionTree {
         (known.info.region.range.end == start).then_some(&known.info)
     }
 
-    /// The regions that share keys with `range`, which must have some, in order. The first may begin before it.
+    /// Returns the regions that overlap `range` in key order. The first one may start before the
+    /// range. `range` must not be empty.
     pub(crate) fn overlapping(&self, range: &KeyRange) -> impl Iterator<Item = &Arc<RegionInfo>> {
         let start = match self.find(&range.start) {
             Some(first) => first.region.range.start.clone(),
@@ -177,7 +183,8 @@ impl RegionTree {
             .take_while(move |info| end.is_empty() || info.region.range.start < end)
     }
 
-    /// The regions that begin at `key` or later, in order, and when their leaders last reported.
+    /// Returns the regions that start at or after `key` in key order, each with the time of its
+    /// last heartbeat.
     pub(crate) fn starting_at(
         &self,
         key: &[u8],
@@ -187,24 +194,25 @@ impl RegionTree {
         known.map(|known| (&known.info, known.reported_at))
     }
 
-    /// All regions, in order.
+    /// Returns all regions in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<RegionInfo>> {
         self.by_start.values().map(|known| &known.info)
     }
 
-    /// How many there are.
+    /// Returns the number of cached regions.
     pub(crate) fn len(&self) -> usize {
         self.by_start.len()
     }
 
-    /// How many of them have reported since the scheduler was started.
+    /// Returns the number of regions that have sent a heartbeat since the scheduler started.
     pub(crate) fn reported(&self) -> usize {
         self.reported
     }
 
-    /// Whether every key has its region.
+    /// Returns whether the regions cover the entire key range without gaps.
     pub(crate) fn is_complete(&self) -> bool {
-        // Where the next one has to begin. The empty bound stands for both ends of the keys.
+        // The expected start key of the next region. An empty key denotes the start or end of the
+        // key range.
         let mut next: Option<&[u8]> = Some(&[]);
         for info in self.iter() {
             let KeyRange { start, end } = &info.region.range;
@@ -216,22 +224,23 @@ impl RegionTree {
         next.is_none()
     }
 
-    /// What `store` holds.
+    /// Returns the region counts and sizes of `store`.
     pub(crate) fn of_store(&self, store: StoreId) -> StoreRegions {
         self.by_store.get(&store).map(|held| held.counts).unwrap_or_default()
     }
 
-    /// The sum of the weights of the regions that `store` holds.
+    /// Returns the total weight of the regions on `store`.
     pub(crate) fn weight_of(&self, store: StoreId) -> i64 {
         self.by_store.get(&store).map_or(0, |held| held.weight)
     }
 
-    /// How many of the regions that `store` holds have reported since the scheduler was started.
+    /// Returns the number of regions on `store` that have sent a heartbeat since the scheduler
+    /// started.
     pub(crate) fn reported_of(&self, store: StoreId) -> u64 {
         self.by_store.get(&store).map_or(0, |held| held.reported)
     }
 
-    /// The regions in which `store` has that part, in no order.
+    /// Returns the regions in which `store` has the given role, in arbitrary order.
     pub(crate) fn on_store(&self, store: StoreId, part: Part) -> &[RegionId] {
         match self.by_store.get(&store) {
             None => &[],
@@ -239,11 +248,12 @@ impl RegionTree {
         }
     }
 
-    /// Puts a region in the place of its older self and of all that it overlaps. `reported_at`: when its leader said
-    /// so; `None` if it comes out of the log.
+    /// Inserts a region, replacing its previous version and all regions that it overlaps.
+    /// `reported_at` is the time of the heartbeat, or `None` if the region does not come from a
+    /// heartbeat.
     pub(crate) fn put(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
         let range = &info.region.range;
-        assert!(!range.is_empty(), "a region has keys");
+        assert!(!range.is_empty(), "region key range must not be empty");
         if self.has_only_another_size(&info) {
             return self.resize(info, reported_at);
         }
@@ -266,7 +276,8 @@ impl RegionTree {
         self.by_start.insert(region.range.start.clone(), known);
     }
 
-    /// Whether no more than the size is new of what is counted here. Most reports are like that.
+    /// Returns whether the region's metadata, leader and pending peers are unchanged, so that only
+    /// the sizes need updating. This is true of most heartbeats.
     fn has_only_another_size(&self, info: &RegionInfo) -> bool {
         self.known(info.region.id).is_some_and(|Known { info: known, .. }| {
             known.region == info.region
@@ -276,22 +287,22 @@ impl RegionTree {
     }
 
     fn resize(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
-        let known = self.by_start.get_mut(&info.region.range.start).expect("it is known");
+        let known = self.by_start.get_mut(&info.region.range.start).expect("the resized region should be cached");
         let new = Known { info: Arc::new(info), reported_at };
         let old = std::mem::replace(known, new.clone());
         self.count_size(&old, Change::Remove);
         self.count_size(&new, Change::Add);
     }
 
-    /// A report that brought nothing new came at `now`.
+    /// Updates the heartbeat time of a region whose heartbeat contained no changes.
     pub(crate) fn touch(&mut self, id: RegionId, now: Duration) {
         let Some(start) = self.start_by_id.get(&id) else { return };
-        let known = self.by_start.get_mut(start).expect("ids and starts name the same regions");
-        assert!(known.reported_at.is_some(), "the first report of a region is put");
+        let known = self.by_start.get_mut(start).expect("the id and key indexes should be consistent");
+        assert!(known.reported_at.is_some(), "a region's first heartbeat must go through `put`");
         known.reported_at = Some(now);
     }
 
-    /// The clock begins at `now`: what was reported before counts as reported then.
+    /// Sets the time of all heartbeats received before the first tick to `now`.
     pub(crate) fn begin_time(&mut self, now: Duration) {
         for known in self.by_start.values_mut() {
             known.reported_at = known.reported_at.map(|_| now);
@@ -300,13 +311,14 @@ impl RegionTree {
 
     fn remove(&mut self, id: RegionId) {
         let Some(start) = self.start_by_id.remove(&id) else { return };
-        let known = self.by_start.remove(&start).expect("ids and starts name the same regions");
+        let known = self.by_start.remove(&start).expect("the id and key indexes should be consistent");
         self.count(&known, Change::Remove);
     }
 
-    /// Adds a region to what its stores hold, or takes it away.
+    /// Adds a region to, or subtracts it from, the aggregates of its stores.
     fn count(&mut self, known: &Known, change: Change) {
-        // A store without a part in any region is forgotten. So parts come first and go last.
+        // A store's entry is dropped when its counts reach zero, so add the counts first and
+        // subtract them last.
         if change == Change::Add {
             self.count_parts(&known.info, change);
         }
@@ -378,7 +390,7 @@ impl RegionTree {
     }
 }
 
-/// Whether something comes or goes.
+/// Whether a region is being added to or removed from an aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Add,
@@ -386,7 +398,8 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Wraps, like the sums that it undoes: sizes are whatever a store says.
+    /// Adds `amount` to `sum` or subtracts it. Sizes come from stores unchecked, so this wraps on
+    /// overflow, which keeps subtraction the inverse of addition.
     fn of(self, sum: u64, part: u64) -> u64 {
         match self {
             Change::Add => sum.wrapping_add(part),
@@ -446,7 +459,7 @@ mod tests {
         assert_eq!(
             ["a", "d", "g", "z"].map(previous),
             [None, Some(1), None, None],
-            "a hole is before h"
+            "the region starting at h follows a gap"
         );
         assert_eq!(ids(tree.overlapping(&KeyRange::all())), [1, 2, 3]);
         assert_eq!(ids(tree.overlapping(&KeyRange::new("b", "c"))), [1]);
@@ -459,7 +472,7 @@ mod tests {
         let mut tree = RegionTree::default();
         tree.put(info(1, "", ""), None);
         tree.put(info(2, "m", ""), None);
-        assert_eq!(ids(tree.iter()), [2], "the parent is a hole until it reports");
+        assert_eq!(ids(tree.iter()), [2], "the parent region should be evicted until its next heartbeat");
         tree.put(info(1, "", "m"), None);
         assert_eq!(ids(tree.iter()), [1, 2]);
         tree.put(info(1, "", ""), None);
@@ -467,7 +480,7 @@ mod tests {
         assert!(tree.get(RegionId(2)).is_none());
     }
 
-    /// Against a list that is searched from end to end.
+    /// Compares the tree with a linearly searched list.
     #[test]
     fn random_regions_match_a_list() {
         let mut rng = Rng::new(42);

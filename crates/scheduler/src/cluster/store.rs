@@ -1,24 +1,24 @@
-//! Stores: what they say of themselves, what we make of it.
+//! Store metadata, lifecycle states and heartbeat statistics.
 
 use types::{StoreId, TimeStamp, codec::DecodeError, codec::Reader, codec::Writer};
 
 use super::StoreRegions;
 use crate::Now;
 
-/// Where a store is in its life.
+/// The lifecycle state of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum StoreState {
-    /// In service.
+    /// The store is in service.
     #[default]
     Up,
-    /// On its way out: its regions move away.
+    /// The store is being decommissioned, and its peers are being moved to other stores.
     Offline,
-    /// Gone for good. Its id is never used again.
+    /// The store has been permanently removed. Its id is never reused.
     Tombstone,
 }
 
 impl StoreState {
-    /// The number on the wire and on disk.
+    /// Returns the state's encoding on the wire and on disk.
     pub fn to_byte(self) -> u8 {
         match self {
             StoreState::Up => 0,
@@ -27,14 +27,14 @@ impl StoreState {
         }
     }
 
-    /// Reads the number on the wire and on disk.
+    /// Decodes a state from its wire and disk encoding. Returns `None` for an unknown value.
     pub fn from_byte(byte: u8) -> Option<StoreState> {
         [StoreState::Up, StoreState::Offline, StoreState::Tombstone]
             .into_iter()
             .find(|s| s.to_byte() == byte)
     }
 
-    /// The word shown to people, as PD has it.
+    /// Returns the state's display name, which matches PD's.
     pub fn name(self) -> &'static str {
         match self {
             StoreState::Up => "Up",
@@ -44,28 +44,28 @@ impl StoreState {
     }
 }
 
-/// What a store says of itself. The fields are those of the wire.
+/// The metadata that a store registers. The fields mirror `metapb::Store`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store {
-    /// Its id.
+    /// The store id.
     pub id: StoreId,
-    /// Where clients reach it: `host:port`.
+    /// The `host:port` address that clients connect to.
     pub address: String,
-    /// Where it is in its life.
+    /// The store's lifecycle state.
     pub state: StoreState,
-    /// Keys and values that placement rules refer to.
+    /// Key/value labels used for replica placement.
     pub labels: Vec<(String, String)>,
-    /// The version of its program.
+    /// The version of the store's binary.
     pub version: String,
-    /// The commit of its program.
+    /// The Git commit that the store's binary was built from.
     pub git_hash: String,
-    /// Where other stores reach it; empty if at `address`.
+    /// The address that other stores connect to. If empty, they use `address`.
     pub peer_address: String,
-    /// Where its HTTP pages are.
+    /// The address of the store's HTTP status server.
     pub status_address: String,
-    /// Where its program lies.
+    /// The path where the store's binary is installed.
     pub deploy_path: String,
-    /// When it was started: seconds since 1970.
+    /// The store's start time in Unix seconds.
     pub start_timestamp: i64,
 }
 
@@ -83,7 +83,7 @@ impl Store {
             out.bytes(text.as_bytes());
         }
         out.u32(
-            u32::try_from(self.labels.len()).expect("the labels of a store fit into a message"),
+            u32::try_from(self.labels.len()).expect("label count should fit in a u32"),
         );
         for (key, value) in &self.labels {
             out.bytes(key.as_bytes()).bytes(value.as_bytes());
@@ -116,61 +116,63 @@ impl Store {
     }
 }
 
-/// What a store reports of its present state. Not kept over a restart: the next heartbeat brings it.
+/// The statistics in a store heartbeat. They are not persisted, since every heartbeat repeats them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Which store.
+    /// The id of the reporting store.
     pub store_id: StoreId,
-    /// Bytes of its disk.
+    /// The disk capacity in bytes.
     pub capacity: u64,
-    /// Bytes of them that are free.
+    /// The free disk space in bytes.
     pub available: u64,
-    /// Bytes that its data take.
+    /// The disk space used by the store's data, in bytes.
     pub used: u64,
-    /// Regions with a peer there.
+    /// The number of regions with a peer on the store.
     pub region_count: u32,
-    /// Snapshots on their way out.
+    /// The number of snapshots being sent.
     pub sending_snapshots: u32,
-    /// Snapshots on their way in.
+    /// The number of snapshots being received.
     pub receiving_snapshots: u32,
-    /// Snapshots being put in place.
+    /// The number of snapshots being applied.
     pub applying_snapshots: u32,
-    /// When it was started: seconds since 1970.
+    /// The store's start time in Unix seconds.
     pub start_time: u32,
-    /// Whether it wants to be left alone.
+    /// Whether the store is overloaded and should be excluded from scheduling.
     pub is_busy: bool,
-    /// Bytes written since the last heartbeat.
+    /// Bytes written since the previous heartbeat.
     pub bytes_written: u64,
-    /// Keys written since the last heartbeat.
+    /// Keys written since the previous heartbeat.
     pub keys_written: u64,
-    /// Bytes read since the last heartbeat.
+    /// Bytes read since the previous heartbeat.
     pub bytes_read: u64,
-    /// Keys read since the last heartbeat.
+    /// Keys read since the previous heartbeat.
     pub keys_read: u64,
 }
 
-/// All that is known of a store.
+/// A store's metadata, latest statistics and region counts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StoreInfo {
-    /// What it says of itself.
+    /// The metadata that the store registered.
     pub store: Store,
-    /// Its last report; `None` if there was none since the scheduler was started.
+    /// The statistics from the last heartbeat, or `None` if there has been none since the scheduler
+    /// started.
     pub stats: Option<StoreStats>,
-    /// When that came, with the time of timestamps in place of the clock's.
+    /// When the last heartbeat arrived. `wall_ms` is in TSO time, not wall-clock time.
     pub last_heartbeat: Option<Now>,
-    /// Up to where it knows all commits under the keys that it has; zero: it has not said.
+    /// The timestamp up to which the store has seen all commits in its regions, or zero if it has
+    /// not reported one.
     pub resolved_ts: TimeStamp,
-    /// Whether its stream of reports has ended since.
+    /// Whether the store's region heartbeat stream has closed since its last heartbeat.
     pub has_hung_up: bool,
-    /// What the regions' reports say about it.
+    /// The store's region counts and sizes, aggregated from region heartbeats.
     pub regions: StoreRegions,
 }
 
-/// Which stores to list.
+/// Selects which stores to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreFilter {
-    /// All of them.
+    /// Lists all stores, including tombstones.
     All,
-    /// Those that are not gone for good.
+    /// Lists all stores except tombstones.
     ExceptTombstone,
 }

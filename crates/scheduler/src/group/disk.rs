@@ -1,16 +1,19 @@
-//! What a member has written, one [`Task`] after the other.
+//! A member's disk writes, issued as one [`Task`] at a time.
 //!
-//! A task is durable when its owner says so; meanwhile requests and messages go on, and the next task collects. So one
-//! sync serves all who wait, and the batch of facts that has collected becomes one entry of the log.
+//! The shell reports when a task is durable. Meanwhile, the member keeps processing requests and
+//! messages, and their writes accumulate for the next task. This gives group commit: all
+//! accumulated records become one log entry, and one fsync covers every waiting request.
 //!
 //! # Checkpoints
 //!
-//! When the log has grown too long, or another member needs entries that are gone, the state takes the log's place. A
-//! leader's state is ahead of what is committed. So it is copied right when its last fact is proposed, and written when
-//! that entry is applied: if the leader is deposed before, the copy is worth nothing, and goes with it.
+//! A checkpoint replaces the log with a snapshot. It is taken when the log has grown too large, or
+//! when another member needs entries that have been compacted. The leader's state includes
+//! uncommitted records, so it is copied just after its last record is proposed, and written only
+//! once that entry is applied. If the leader is deposed before then, the copy is discarded.
 //!
-//! The entry may never be applied: where the others are lost, the very member that waits for the state is needed for that. Then
-//! the leader gives itself up and begins again from its disk. Until it serves, its state is no more than what is committed.
+//! That entry may never commit, if the quorum depends on the very member that is waiting for the
+//! snapshot. The leader then steps down and reloads from disk. Until it serves again, its state
+//! contains only committed records and can be snapshotted immediately.
 
 use raft::{Entry, Message, Ready, Snapshot, SnapshotMeta};
 use types::{
@@ -25,38 +28,39 @@ use crate::{
     storage::{Batch, Storage, Write, encode_state},
 };
 
-/// One step for the disk.
+/// A disk write for the shell to perform.
 #[derive(Debug)]
 pub enum Task {
-    /// Append this to the log of a member that is alone.
+    /// Appends a batch to a standalone member's log.
     Append(Batch),
-    /// Append this to the log of a member of a group.
+    /// Appends Raft entries and a hard state to a group member's log.
     Write(Write),
-    /// Put a state in the place of the log.
+    /// Replaces the log with a snapshot.
     Replace(Box<State>),
 }
 
-/// A state that takes the place of a log.
+/// A snapshot to be written in place of the log.
 #[derive(Debug)]
 pub struct State {
     records: Vec<Record>,
     position: LogPosition,
-    /// Where it stands in the log of a group, and what this member has behind it.
+    /// For a group member, the snapshot's Raft metadata and the Raft state that follows the
+    /// snapshot.
     group: Option<(SnapshotMeta, Write)>,
-    /// Another member waits for it.
+    /// Whether another member is waiting for this snapshot.
     is_awaited: bool,
 }
 
-/// What has become of a task.
+/// The result of a completed task.
 #[derive(Debug, Default)]
-#[must_use = "the member waits for it"]
+#[must_use = "must be passed to `Replicated::task_done`"]
 pub struct Done {
-    /// The state, as it travels to another member.
+    /// The encoded snapshot to send, if another member is waiting for it.
     encoded: Option<Bytes>,
 }
 
 impl Task {
-    /// The API mode of the snapshot that this task writes, if it writes one.
+    /// Returns the API mode of the snapshot that this task writes, if it writes one.
     pub(crate) fn api_mode(&self) -> Option<ApiMode> {
         let Task::Replace(state) = self else { return None };
         match state.records.first() {
@@ -65,10 +69,11 @@ impl Task {
         }
     }
 
-    /// Carries it out; returns when it is durable. The owner then tells the member ([`Replicated::task_done`]).
+    /// Performs the write and returns once it is durable. The shell must then call
+    /// [`Replicated::task_done`].
     ///
     /// # Errors
-    /// As of [`Storage::append`].
+    /// Returns the same errors as [`Storage::append`].
     pub fn perform(self, storage: &mut Storage) -> engine::Result<Done> {
         let state = match self {
             Task::Append(batch) => return storage.append(batch).map(|()| Done::default()),
@@ -84,22 +89,22 @@ impl Task {
     }
 }
 
-/// Readies that are not durable, and what may be said when they are.
+/// Raft `Ready`s that are not yet persisted, and the messages to send once they are.
 #[derive(Debug, Default)]
 pub(super) struct Unwritten {
-    /// The last of them.
+    /// The number of the last `Ready`.
     number: u64,
-    /// The facts in them, if the member is alone.
+    /// The records to append, if the member is standalone.
     facts: Option<Batch>,
-    /// Whether a member of a group has to write something.
+    /// Whether a group member must write to disk for these `Ready`s.
     must_write: bool,
-    /// The first entry in them.
+    /// The index of the first entry to write.
     from: Option<u64>,
     installed: Option<Installed>,
     messages: Vec<Message>,
 }
 
-/// A state that came from the leader.
+/// A snapshot received from the leader.
 #[derive(Debug)]
 pub(super) struct Installed {
     pub(super) meta: SnapshotMeta,
@@ -107,45 +112,46 @@ pub(super) struct Installed {
     pub(super) position: LogPosition,
 }
 
-/// What is being written.
+/// The disk write that is in flight.
 #[derive(Debug)]
 pub(super) enum UnderWay {
-    /// This.
+    /// A write of pending `Ready`s.
     Readies(Unwritten),
-    /// A state that stands here. Afterwards the member is one of a group, if it was not.
+    /// A checkpoint at `meta`. If `converts_to_group` is set, it converts a standalone member to a
+    /// group member.
     Checkpoint { meta: SnapshotMeta, begins_group: bool },
 }
 
-/// Why the state should take the place of the log.
+/// The reasons for taking a checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Reasons {
     pub(super) log_is_long: bool,
-    /// Another member needs it.
+    /// Another member needs a snapshot.
     pub(super) is_awaited: bool,
-    /// The member is alone, and is to have others.
+    /// A standalone member is about to add other members and must switch to the group format.
     pub(super) begins_group: bool,
 }
 
-/// A copy of the state.
+/// A copy of the state that is waiting to be written as a snapshot.
 #[derive(Debug)]
 pub(super) struct Checkpoint {
-    /// The last entry in it.
+    /// The index of the last entry included in the copy.
     pub(super) index: u64,
     records: Vec<Record>,
     position: LogPosition,
-    /// Known once that entry is applied.
+    /// The snapshot's Raft metadata. Set once the entry at `index` is applied.
     meta: Option<SnapshotMeta>,
     reasons: Reasons,
-    /// The last entry that was committed when that was looked at, and for how many ticks it has been the last.
+    /// The commit index at the last check, and the number of ticks for which it has not advanced.
     stands: (u64, u32),
 }
 
 impl Replicated {
-    /// What is to be written next, if anything. There is one task at a time: no other comes before the owner has called
-    /// [`task_done`](Replicated::task_done).
+    /// Returns the next disk write, if any. Only one task is in flight at a time, so this returns
+    /// `None` until the shell has called [`task_done`](Replicated::task_done).
     ///
     /// # Errors
-    /// The member has to stop; says why.
+    /// Any error is fatal, and the member must stop.
     pub fn next_task(&mut self, now: Now) -> Result<Option<Task>> {
         if self.under_way.is_some() || self.is_over {
             return Ok(None);
@@ -177,7 +183,8 @@ impl Replicated {
         Ok(Some(task))
     }
 
-    /// Whether [`next_task`](Replicated::next_task) may have something. Without that the owner need not ask.
+    /// Returns whether [`next_task`](Replicated::next_task) might return a task. If not, the shell
+    /// need not call it.
     pub fn has_task(&self) -> bool {
         let is_reached =
             self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.meta.is_some());
@@ -192,12 +199,12 @@ impl Replicated {
                 || self.node.has_ready())
     }
 
-    /// The last task is durable.
+    /// Reports that the in-flight task is durable.
     ///
     /// # Errors
-    /// The member has to stop; says why.
+    /// Any error is fatal, and the member must stop.
     pub fn task_done(&mut self, done: Done, now: Now) -> Result<()> {
-        match self.under_way.take().expect("it was given away") {
+        match self.under_way.take().expect("a task should be in flight") {
             UnderWay::Readies(unwritten) => self.confirm(unwritten),
             UnderWay::Checkpoint { meta, begins_group } => {
                 self.is_alone &= !begins_group;
@@ -210,12 +217,12 @@ impl Replicated {
         self.settle(now)
     }
 
-    /// The log is so long that the state should take its place.
+    /// Requests a checkpoint to compact the log.
     pub fn shorten_log(&mut self) {
         self.reasons.log_is_long = true;
     }
 
-    /// Notes what has to be durable, and what may be said then.
+    /// Queues a `Ready` for persistence, along with the messages that must wait for it.
     pub(super) fn queue(&mut self, ready: Ready) -> Result<()> {
         let Ready { number, hard_state, entries, snapshot, must_sync, .. } = ready;
         let installed = snapshot.map(|snapshot| self.install(snapshot)).transpose()?;
@@ -239,7 +246,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// What has nothing for the disk is durable as soon as all before it is. Says whether there was such a thing.
+    /// Marks the queued `Ready`s as persisted if they need no disk write and no task is in flight.
+    /// Returns whether it did.
     pub(super) fn confirm_without_disk(&mut self) -> bool {
         if self.under_way.is_some() || self.is_over {
             return false;
@@ -255,10 +263,11 @@ impl Replicated {
         self.messages.extend(unwritten.messages);
     }
 
-    /// Proposes the facts that have collected, as one entry. On the disk of a member that is alone they are a batch,
-    /// and the entry has no data: nobody else will ever read it.
+    /// Proposes the accumulated records as one entry. A standalone member writes them to disk as a
+    /// batch and proposes an empty entry, since there are no followers to read it.
     pub(super) fn propose(&mut self) {
-        // While the leadership is handed over nothing is proposed. It may stay here after all.
+        // Raft rejects proposals during a leader transfer. Keep the batch, because the transfer may
+        // be aborted.
         let can_propose = self.serves() && self.node.propose_batch([]).is_ok();
         if self.batch.is_empty() || !can_propose {
             return;
@@ -271,18 +280,18 @@ impl Replicated {
         } else {
             batch.into_data().into()
         };
-        let (index, _) = self.node.propose(data).expect("it takes proposals of any size");
+        let (index, _) = self.node.propose(data).expect("the leader should accept proposals of any size");
         self.proposed.push_back((index, end));
     }
 
-    /// Copies the state, if there is a reason, and if its last fact is proposed.
+    /// Copies the state if a checkpoint is needed and all applied records have been proposed.
     fn begin_checkpoint(&mut self) {
         self.reasons.is_awaited |= self.node.storage().take_wish();
         let is_ahead = self.serves() && !self.batch.is_empty();
         if self.reasons == Reasons::default() || self.checkpoint.is_some() || is_ahead {
             return;
         }
-        sometimes!("group: a state takes the place of a log");
+        sometimes!("group: a checkpoint replaces the log");
         let (applied, term) = self.applied;
         let index = if self.serves() { self.node.last_index() } else { applied };
         let here = SnapshotMeta { index, term, conf: self.node.conf().clone() };
@@ -296,8 +305,8 @@ impl Replicated {
         });
     }
 
-    /// In every tick of a leader: gives it up if nothing is committed any more, and somebody waits for a state that stands on
-    /// what is not.
+    /// Called on every leader tick. Steps down if a member is waiting for a checkpoint whose last
+    /// entry is uncommitted, and the commit index has not advanced for an election timeout.
     pub(super) fn unblock_checkpoint(&mut self) {
         let committed = self.node.committed();
         let Some(checkpoint) = &mut self.checkpoint else { return };
@@ -308,12 +317,13 @@ impl Replicated {
         let is_stuck = is_awaited && checkpoint.meta.is_none() && last == committed;
         checkpoint.stands = (committed, if is_stuck { ticks + 1 } else { 0 });
         if SCHEDULER_ELECTION_TICKS <= checkpoint.stands.1 {
-            sometimes!("group: a leader gives itself up for a member that needs a state");
+            sometimes!("group: the leader steps down to unblock a snapshot");
             self.is_over = true;
         }
     }
 
-    /// An entry is applied: the checkpoint may stand there, and others may not need what lies before.
+    /// Called after an entry is applied. Marks the pending checkpoint as ready if it ends at this
+    /// entry, and compacts the in-memory log.
     pub(super) fn reach_checkpoint(&mut self, entry: &Entry) {
         if let Some(checkpoint) = &mut self.checkpoint
             && checkpoint.index == entry.index
@@ -322,12 +332,12 @@ impl Replicated {
             checkpoint.meta = Some(SnapshotMeta { index, term, conf });
         }
         let kept = if self.is_alone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };
-        // What lies behind a checkpoint is written once more with it.
+        // Keep the entries after the checkpoint, because they are rewritten to the new log file.
         let needed = self.checkpoint.as_ref().map_or(u64::MAX, |checkpoint| checkpoint.index);
         self.node.storage_mut().compact(entry.index.min(needed), kept);
     }
 
-    /// Takes the checkpoint to the disk, if it stands on what is committed.
+    /// Returns a task that writes the pending checkpoint, if its last entry is committed.
     fn take_checkpoint(&mut self) -> Option<Task> {
         let checkpoint = self.checkpoint.take_if(|checkpoint| checkpoint.meta.is_some())?;
         let Checkpoint { records, position, reasons, meta, .. } = checkpoint;

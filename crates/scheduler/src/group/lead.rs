@@ -1,15 +1,16 @@
-//! The moment at which a member begins to carry out requests.
+//! Leadership transitions: starting to serve as the leader, and reloading after losing leadership.
 
 use std::collections::BTreeMap;
 
 use super::{Known, Past, Replicated, Role};
 use crate::{Now, Result, ScheduleConfig, storage::Batch};
 
-/// Puts settings that are remembered by name in the place of others.
+/// A function that applies persisted settings, given by name, to a scheduling configuration.
 pub type Restore = fn(&mut ScheduleConfig, &BTreeMap<String, String>);
 
 impl Replicated {
-    /// Everything that is committed is applied: this member leads, and nobody before it can commit anything more.
+    /// Starts serving requests. The new leader must have applied an entry from its own term, so it
+    /// has all committed records and earlier leaders cannot commit any more.
     pub(super) fn begin_to_serve(&mut self, now: Now) {
         self.role = Role::Serves;
         self.batch = Batch::new(self.scheduler.position());
@@ -21,19 +22,20 @@ impl Replicated {
         if self.settings.learns && !self.known.is_log_proven {
             self.scheduler.learn_from_stores(now);
         }
-        // The leader may have a new address. The last member of a group has no ticks in which it would record that.
+        // Record this member's address in case it has changed. The last remaining member of a group
+        // gets no Raft ticks in which to do so.
         if self.scheduler.members().contains_key(&self.settings.member.id) {
             let _ = self.put_member(self.own());
         }
         self.collect();
     }
 
-    /// A member that was deposed goes on with what its disk remembers.
+    /// Reinitializes a deposed leader from its persisted state.
     ///
     /// # Errors
-    /// As of [`new`](Replicated::new).
+    /// Returns the same errors as [`new`](Replicated::new).
     pub fn begin_again(&mut self, past: Past, now: Now) -> Result<()> {
-        // It has led, and handed out whatever was asked for.
+        // If this member finished id and TSO recovery as the leader, it need not repeat it.
         let is_log_proven = self.known.is_log_proven || self.scheduler.check_learned().is_ok();
         let known = Known { is_log_proven, ..self.known };
         *self = Replicated::begin(past, self.settings.clone(), now, Some(known))?;

@@ -1,4 +1,4 @@
-//! The Raft log of a member, in memory: the entries that others may still need, and where they begin.
+//! A member's in-memory Raft log, which keeps the entries that followers may still need.
 
 use std::cell::Cell;
 
@@ -8,15 +8,15 @@ use raft::{
 
 use crate::storage::{GroupLog, Write};
 
-/// What the Raft node reads. `disk.rs` writes the same to the member's files.
+/// The Raft node's log storage. `disk.rs` persists the same data to the member's files.
 #[derive(Debug)]
 pub(super) struct Log {
     entries: MemStorage,
-    /// What the entries cost together.
+    /// The total size of the entries in bytes.
     bytes: usize,
-    /// For members that need entries which are gone.
+    /// A snapshot for followers that need compacted entries.
     snapshot: Option<Snapshot>,
-    /// Somebody needs a newer one.
+    /// Whether a follower needs a newer snapshot than the cached one.
     is_wanted: Cell<bool>,
 }
 
@@ -37,10 +37,10 @@ impl Log {
         log
     }
 
-    /// A state takes the place of everything.
+    /// Discards all entries and restarts the log after the given snapshot.
     pub(super) fn begin_at(&mut self, meta: SnapshotMeta) {
         let begun = self.entries.apply_snapshot(Snapshot { meta, data: Default::default() });
-        begun.expect("a state that is taken is newer than the log");
+        begun.expect("an installed snapshot should be newer than the log");
         (self.bytes, self.snapshot) = (0, None);
     }
 
@@ -48,7 +48,7 @@ impl Log {
         self.entries.set_hard_state(hard_state);
     }
 
-    /// Appends entries in the place of what is there from the first of them on.
+    /// Appends entries, replacing any existing entries from their first index onwards.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         if first <= self.entries.last_index() {
@@ -59,13 +59,13 @@ impl Log {
         self.entries.append_owned(entries);
     }
 
-    /// What a file has to have behind `index`.
+    /// Returns the hard state and all entries after `index`, for writing to disk.
     pub(super) fn after(&self, index: u64) -> Write {
         let entries = self.entries.log().filter(|entry| index < entry.index);
         Write { hard_state: self.entries.hard_state(), entries: entries.cloned().collect() }
     }
 
-    /// Forgets the oldest entries up to `index`, until what is left has no more than `kept` bytes.
+    /// Drops the oldest entries until at most `kept` bytes remain, but none beyond `index`.
     pub(super) fn compact(&mut self, index: u64, kept: usize) {
         if self.bytes <= kept {
             return;
@@ -78,17 +78,17 @@ impl Log {
             (left, last) = (left - entry.cost(), entry.index);
         }
         if 0 < last {
-            self.entries.compact(last).expect("the entry was just found");
+            self.entries.compact(last).expect("the compaction index should be in the log");
             self.bytes = left;
         }
     }
 
-    /// Whether somebody needs a snapshot that is not there.
+    /// Returns whether a follower needs a snapshot that is not available yet.
     pub(super) fn has_wish(&self) -> bool {
         self.is_wanted.get()
     }
 
-    /// The same. Told once.
+    /// Returns and clears the pending snapshot request.
     pub(super) fn take_wish(&self) -> bool {
         self.is_wanted.take()
     }
@@ -97,12 +97,12 @@ impl Log {
         self.snapshot = Some(snapshot);
     }
 
-    /// Where the snapshot stands that is kept for others.
+    /// Returns the index of the cached snapshot, if any.
     pub(super) fn snapshot_index(&self) -> Option<u64> {
         self.snapshot.as_ref().map(|snapshot| snapshot.meta.index)
     }
 
-    /// Nobody needs the snapshot any more.
+    /// Drops the cached snapshot once no follower needs it.
     pub(super) fn drop_snapshot(&mut self) {
         self.snapshot = None;
     }
@@ -129,7 +129,8 @@ impl Storage for Log {
         self.entries.last_index()
     }
 
-    /// One from before `to` was a member is of no use to it: it would not know itself.
+    /// Returns the cached snapshot, or requests a new one. A snapshot taken before `to` joined is
+    /// unusable, because its membership does not include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
         let fits = |snapshot: &&Snapshot| {
             request_index <= snapshot.meta.index && snapshot.meta.conf.contains(to)

@@ -1,14 +1,18 @@
-//! Who takes part in a group, and how that changes while it runs.
+//! Online membership changes of the scheduler group.
 //!
 //! ```text
-//!  add_member ──▶ learner ──has the log, and makes the voters odd──▶ voter ──remove_member──▶ gone
+//!  add_member ──▶ learner ──caught up, and the voter count can become odd──▶ voter ──remove_member──▶ removed
 //! ```
 //!
-//! A newcomer gets an id that nobody had before, also if its machine was a member once: whoever has lost its disk has
-//! lost its promises, and is somebody else. It votes only when that helps. Of two voters each can stop the group, so
-//! the second member waits for the third; a fourth one is a spare, and takes the place of the next that leaves.
+//! A new member always gets a fresh id, even if its machine was a member before. A member that lost
+//! its disk has lost its votes and log entries, so it must not rejoin under its old id.
 //!
-//! Raft knows ids. Names and addresses are facts that travel with the change of the members.
+//! Learners are promoted only when that improves fault tolerance. With two voters, the failure of
+//! either one makes the group unavailable, so the second member stays a learner until a third
+//! joins. A fourth member stays a spare learner until a voter is removed.
+//!
+//! Raft only tracks member ids. Names and addresses are replicated as records in the conf change's
+//! context.
 
 use raft::{ConfChange, ConfChangeKind, ConfChangeSingle, PeerStatus, ProgressKind, ProposeError};
 use types::{
@@ -20,42 +24,47 @@ use types::{
 use super::Replicated;
 use crate::{Answer, Error, Now, Record, Result, storage::Batch};
 
-/// A member of the scheduler's group, for those who dial it.
+/// The identity and address of a scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its id. Never used again when it has left.
+    /// The member id. It is never reused after the member is removed.
     pub id: u64,
-    /// What people call it. No other member has the same name.
+    /// The member's unique name.
     pub name: String,
-    /// Where clients and other members reach it: `host:port`.
+    /// The `host:port` address that clients and other members connect to.
     pub address: String,
 }
 
 impl Member {
-    /// The level of a cluster from which on its scheduler may have several.
+    /// The feature level required to run more than one scheduler member.
     pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
 }
 
-/// A learner that lacks no more entries than these has caught up.
+/// A learner that lags by at most this many entries has caught up.
 const LAG_MAX: u64 = 64;
 
-const CHANGING: Error = Error::Busy { reason: "its members are changing" };
+const CHANGING: Error = Error::Busy { reason: "a membership change is in progress" };
 
 impl Replicated {
-    /// Takes in a member that has no data yet; answers its id. Without a name it gets one. Whoever is refused as `Busy`
-    /// asks again: the group is being prepared for it. It takes the place of a silent member with the same address, which
-    /// has lost its data: otherwise it would be there itself.
+    /// Adds a new, empty member as a learner and returns it with its allocated id. An empty name is
+    /// replaced by a generated one. The caller must retry on `Busy`, since preparing the group may
+    /// take several steps.
+    ///
+    /// An unreachable member or a learner with the same address is removed first. It must have lost
+    /// its data, or it would have restarted instead of joining.
     ///
     /// # Errors
-    /// `NotLeader`, `Busy`, `Learning`; `MemberKnown`: somebody has that name or address; `Invalid`: the cluster's
-    /// feature level is too low.
+    /// Returns `NotLeader`, `Busy` or `Recovering` if the request should be retried. Returns
+    /// `MemberExists` if the name or address is in use, and `Invalid` if the cluster's feature
+    /// level is too low.
     pub fn add_member(&mut self, now: Now, name: &str, address: &str) -> Result<Answer<Member>> {
         self.check_serves()?;
         let own = self.own();
         let known = self.scheduler.members().values().chain([&own]);
         let known = known.filter(|known| known.address == address || known.name == name);
         if let Some(known) = known.min_by_key(|known| known.address != address).cloned() {
-            // One that has never voted has promised nothing. Its first attempt was cut short.
+            // A learner has never voted, so it is safe to replace. Its earlier attempt to join was
+            // interrupted.
             let has_ended = self.node.conf().is_learner(known.id) || self.is_silent(known.id);
             if !has_ended || known.address != address || known.id == self.node.id() {
                 return Err(Error::MemberKnown { member: known });
@@ -67,11 +76,11 @@ impl Replicated {
             return Err(CHANGING);
         }
         if self.learners().any(|learner| !self.has_caught_up(&learner)) {
-            return Err(Error::Busy { reason: "another member is joining" });
+            return Err(Error::Busy { reason: "another member is still joining" });
         }
         self.begin_group()?;
         let mut id = self.scheduler.alloc_id(1)?.value.first;
-        // The first member did not get its id here.
+        // The first member's id did not come from the allocator, so skip ids that are already used.
         while self.node.conf().contains(id) || self.scheduler.is_member_gone(id) {
             id = self.scheduler.alloc_id(1)?.value.first;
         }
@@ -83,13 +92,13 @@ impl Replicated {
         Ok(Answer { value: member, after: self.scheduler.position() })
     }
 
-    /// Makes sure that others can be told what this member knows.
+    /// Prepares for adding a member by checking the feature level and converting a standalone log
+    /// to the group format.
     fn begin_group(&mut self) -> Result<()> {
         if self.scheduler.level() < Member::RECORDED_SINCE {
             if self.scheduler.is_bootstrapped().value {
                 return Err(Error::invalid(format!(
-                    "several schedulers need feature level {}, and the cluster has {}: once all programs are new enough, \
-                     `tinykv level raise`",
+                    "cannot add a scheduler member: feature level {} is required but the cluster is at level {}; upgrade all nodes, then run `tinykv level raise`",
                     Member::RECORDED_SINCE,
                     self.scheduler.level()
                 )));
@@ -104,10 +113,11 @@ impl Replicated {
         Ok(())
     }
 
-    /// A member says who it is. That changes nothing if it is known, and for somebody who is no member.
+    /// Records a member's current name and address. Does nothing if they are unchanged or the id is
+    /// not in the group.
     ///
     /// # Errors
-    /// `NotLeader`.
+    /// Returns `NotLeader` if this member is not serving.
     pub fn put_member(&mut self, member: Member) -> Result<Answer<()>> {
         self.check_serves()?;
         let id = member.id;
@@ -119,8 +129,8 @@ impl Replicated {
         Ok(self.scheduler.cluster_answer(()))
     }
 
-    /// This member, as others are to know it. A name stays what it was when they first heard of it: no two are the
-    /// same.
+    /// Returns this member's identity as it should be replicated. An already registered name takes
+    /// precedence over the configured one, which keeps names unique.
     pub(super) fn own(&self) -> Member {
         let own = &self.settings.member;
         let known = self.scheduler.members().get(&own.id);
@@ -128,23 +138,24 @@ impl Replicated {
         Member { name, ..own.clone() }
     }
 
-    /// Sends a member away. It stops when it hears of it.
+    /// Removes a member from the group. The member stops once it learns of its removal.
     ///
     /// # Errors
-    /// `NotLeader`; `Busy`: another change is under way, or this is the leader, which hands over first; `Invalid`:
-    /// there is no such member, or the others could not go on without it.
+    /// Returns `NotLeader` if this member is not serving. Returns `Busy` if another conf change is
+    /// pending, or if `id` is the leader, which must transfer leadership first. Returns `Invalid`
+    /// if the member does not exist or removing it would lose the quorum.
     pub fn remove_member(&mut self, now: Now, id: u64) -> Result<Answer<()>> {
         self.check_serves()?;
         let conf = self.node.conf();
         if !conf.contains(id) || self.is_alone {
-            return Err(Error::invalid(format!("the scheduler has no member {id}")));
+            return Err(Error::invalid(format!("scheduler member {id} not found")));
         }
         let rest: Vec<u64> = conf.voters.iter().copied().filter(|&voter| voter != id).collect();
         let silent: Vec<u64> =
             rest.iter().copied().filter(|&voter| self.is_silent(voter)).collect();
         if rest.len() <= 2 * silent.len() {
             return Err(Error::invalid(format!(
-                "without member {id} the others could not go on: of {} voters {} do not answer",
+                "cannot remove scheduler member {id}: there would be no quorum, with {} remaining voters of which {} are unreachable",
                 rest.len(),
                 silent.len()
             )));
@@ -159,11 +170,13 @@ impl Replicated {
         Ok(Answer { value: (), after: self.scheduler.position() })
     }
 
-    /// Has another member lead: this one, or whoever can. Whether it does shows soon.
+    /// Starts a leader transfer to member `to`, or to any eligible voter if `to` is `None`. The
+    /// transfer completes asynchronously and may fail.
     ///
     /// # Errors
-    /// `NotLeader`; `Busy`: the members that could are about to get their votes; `Invalid`: that member does not vote,
-    /// or nobody else does.
+    /// Returns `NotLeader` if this member is not serving, and `Busy` if the possible transferees
+    /// are learners that are about to be promoted. Returns `Invalid` if `to` is not a voter or
+    /// there is no other voter.
     pub fn transfer_leader(&mut self, now: Now, to: Option<u64>) -> Result<()> {
         self.check_serves()?;
         let lacks_vote = match to {
@@ -174,11 +187,11 @@ impl Replicated {
             return Err(CHANGING);
         }
         if to.is_none() && lacks_vote {
-            return Err(Error::invalid("no other member of the scheduler has a vote"));
+            return Err(Error::invalid(format!("cannot transfer leadership: scheduler member {} is the only voter", self.node.id())));
         }
         match to {
             Some(to) => self.node.transfer_leader(to).map_err(|_| {
-                Error::invalid(format!("member {to} can't lead: it is no voter of the scheduler"))
+                Error::invalid(format!("cannot transfer leadership to scheduler member {to}: it is not a voter"))
             })?,
             None => self.node.hand_over(Vec::new()),
         }
@@ -189,27 +202,31 @@ impl Replicated {
         if self.serves() { Ok(()) } else { Err(self.not_leader()) }
     }
 
-    /// Whether somebody was a member, and is none any more. He may not have heard of it, since nobody sends him
-    /// anything: whoever hears from him tells him so.
+    /// Returns whether member `id` has been removed from the group. A removed member receives no
+    /// more Raft messages and may not know of its removal, so any member that it contacts should
+    /// notify it.
     pub fn has_left(&self, id: u64) -> bool {
-        // A leader knows of a removal before it is committed; the members change then.
+        // The leader applies the removal record before it commits. The Raft membership changes only
+        // on commit.
         self.scheduler.is_member_gone(id) && !self.node.conf().contains(id)
     }
 
-    /// The members that vote. The others learn.
+    /// Returns the ids of the voters. All other members are learners.
     pub fn voters(&self) -> &[u64] {
         &self.node.conf().voters
     }
 
-    /// What a leader does about the others, in every tick.
+    /// Runs the leader's per-tick membership maintenance, such as promoting learners and dropping a
+    /// snapshot that is no longer needed.
     pub(super) fn care_for_members(&mut self) {
         if !self.serves() || self.is_alone {
             return;
         }
         self.unblock_checkpoint();
         if self.node.has_abdicated_in_vain() {
-            // Without a lease it could give nobody a timestamp. The next term has one, whoever leads it.
-            sometimes!("group: a leader gives itself up because its successor has not come");
+            // After a failed leader transfer, this leader has no lease for the rest of its term and
+            // cannot serve timestamps. Step down so that a new term starts.
+            sometimes!("group: the leader steps down after a failed leader transfer");
             self.is_over = true;
             return;
         }
@@ -223,7 +240,7 @@ impl Replicated {
             && self.gives_vote(ready.len())
             && self.change(ConfChangeKind::AddVoter, next, None).is_ok()
         {
-            sometimes!("group: a learner becomes a voter");
+            sometimes!("group: a learner is promoted to voter");
         }
         let snapshot = self.node.storage().snapshot_index();
         if snapshot.is_some_and(|index| self.node.peers().all(|peer| index <= peer.matched)) {
@@ -231,7 +248,8 @@ impl Replicated {
         }
     }
 
-    /// Whether one of so many learners becomes a voter. An even number of voters bears no more losses than one less.
+    /// Returns whether to promote one of the given number of learners. The voter count should end
+    /// up odd, because an even count tolerates no more failures than one voter fewer.
     fn gives_vote(&self, learners: usize) -> bool {
         let makes_odd = self.node.conf().voters.len().is_multiple_of(2);
         2 <= learners || (makes_odd && learners == 1)
@@ -252,7 +270,8 @@ impl Replicated {
         peer.is_none_or(|peer| u64::from(SCHEDULER_ELECTION_TICKS) <= peer.silent_ticks)
     }
 
-    /// Proposes a change of one member, and what is to be known of it. That is carried out at once, as a request is.
+    /// Proposes a single-member conf change with an optional record in its context. Like any
+    /// request, the record is applied immediately, before it commits.
     fn change(&mut self, kind: ConfChangeKind, id: u64, fact: Option<Record>) -> Result<()> {
         self.propose();
         if !self.batch.is_empty() {
@@ -271,7 +290,7 @@ impl Replicated {
         };
         if let Some(fact) = fact {
             self.scheduler.commit(fact);
-            // It is in the log already.
+            // The record has already been proposed in the conf change's context.
             drop(self.scheduler.take_outbox());
         }
         let end = self.scheduler.position();

@@ -1,37 +1,41 @@
-//! A scheduler that survives the loss of a machine: each member has the whole state, and one of them leads.
+//! Replicates the scheduler with Raft, so that it survives the loss of a machine. Every member has
+//! a full copy of the state, and the leader serves requests.
 //!
-//! [`Replicated`] is the core of one member: a [`Scheduler`], and a [`raft::Node`] that agrees with the others on what
-//! becomes of it. Its owner brings ticks, messages, requests, and the news that a [`Task`] of the disk is done; it
-//! takes messages to send and the next task.
+//! [`Replicated`] is the core of one member. It combines a [`Scheduler`] with a [`raft::Node`] that
+//! replicates the scheduler's records. The shell feeds it ticks, Raft messages, requests and the
+//! completion of each disk [`Task`], and takes the messages to send and the next task.
 //!
 //! ```text
-//!  requests ──▶ Scheduler ──facts──▶ batch ──propose──▶ raft::Node ──▶ Task: write, sync
-//!                   ▲                                     │    ▲
-//!                   └── facts of others ◀── committed ◀───┘    └──▶ messages of the others
+//!  requests ──▶ Scheduler ──records──▶ batch ──propose──▶ raft::Node ──▶ Task: write, fsync
+//!                   ▲                                       │    ▲
+//!                   └── leader's records ◀── committed ◀────┘    └──▶ Raft messages
 //! ```
 //!
 //! # The protocol
 //!
-//! The leader carries out a request at once and holds the answer back until the facts that it rests on are committed:
-//! the positions of [`Answer::after`] are those of the group's log. What has collected while the disk was busy becomes
-//! one entry.
+//! The leader applies a request immediately, and holds the response until the records that it
+//! depends on are committed. [`Response::after`] is a position in the replicated log. Records that
+//! accumulate while the disk is busy are proposed as a single entry.
 //!
-//! - **Who may answer.** A leader serves when an entry of its own term is committed and applied, which is when it has
-//!   all facts that anybody was told of. An answer that rests on older facts leaves only under a lease
-//!   ([`Replicated::may_answer`]), which is looked at *after* the answer was found: then nobody else can have answered
-//!   before. So timestamps grow in the order of time, whoever leads.
-//! - **Timestamps and ids** begin behind all windows that were ever committed. A new leader's time goes on where that
-//!   of the one before was, whatever its clock shows.
-//! - **A leader that was deposed** may have carried out what never gets committed. It forgets everything and begins
-//!   again from its disk, as after a crash ([`Replicated::is_over`]). So a follower's state is never more than what
-//!   facts say.
-//! - **Followers** know the regions, and have no statistics: the stores report all of their regions to a new leader.
+//! - **Linearizability.** A leader starts serving once it has applied an entry from its own term,
+//!   since it then has every record that any client has observed. A response that depends only on
+//!   committed records requires a leader lease ([`Replicated::may_respond`]). The lease is checked
+//!   *after* computing the response, which proves that no newer leader had served a request by
+//!   then. Timestamps therefore increase in real-time order across leader changes.
+//! - **Timestamps and ids** resume after the last committed windows. A new leader continues the
+//!   previous leader's TSO time, regardless of its own wall clock.
+//! - **A deposed leader** may have applied records that will never commit. It discards its
+//!   in-memory state and reloads from disk, as it would after a crash
+//!   ([`Replicated::needs_reload`]). A follower's state therefore contains only committed records.
+//! - **Followers** have region metadata but no statistics. Stores report all of their regions to a
+//!   new leader.
 //!
-//! # Alone
+//! # Standalone mode
 //!
-//! A single scheduler is a group of one on the same path. Its log on disk is that of the first release and has no
-//! terms: nobody else could have another one, so they begin anew at each start, without a write. With the first new
-//! member it becomes a Raft log, by way of a snapshot (`disk.rs`).
+//! A standalone scheduler is a group of one and uses the same code path. Its log uses the format of
+//! the first release, which has no terms. No other member can have a conflicting term, so the term
+//! is reset at every start without a disk write. When the first new member is added, a snapshot
+//! converts the log to a Raft log (see `disk.rs`).
 
 mod disk;
 mod lead;
@@ -60,59 +64,61 @@ use log::Log;
 pub use members::Member;
 use time::Ticks;
 
-/// How a member is started.
+/// The startup configuration of a scheduler member.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Who it is. A new address is told to others; the name that they know stays.
+    /// This member's identity. A changed address is replicated to the group, but an already
+    /// registered name is kept.
     pub member: Member,
-    /// The settings of placement that it has when it begins to lead.
+    /// The scheduling configuration to use when this member becomes the leader.
     pub schedule: ScheduleConfig,
-    /// Puts those that were changed while a scheduler ran, and are remembered by name, in the place of the others.
+    /// Overrides `schedule` with the persisted settings that were changed at runtime.
     pub restore: Restore,
-    /// Whether its log may be an old copy: then it asks the stores before it hands out ids and timestamps.
+    /// Whether to run id and TSO recovery before allocating, in case the log was restored from an
+    /// old backup.
     pub learns: bool,
-    /// Draws election timeouts, and what placement chooses among equals.
+    /// The random number generator for election timeouts and scheduling tie-breaks.
     pub rng: Rng,
 }
 
-/// What a member remembers on disk, as it was found.
+/// A member's state as recovered from disk.
 #[derive(Debug)]
 pub struct Past {
-    /// The state.
+    /// The recovered scheduler state.
     pub scheduler: Scheduler,
-    /// Its log behind that. `None`: it has always been alone.
+    /// The Raft log that follows that state. `None` if the member has always been standalone.
     pub group: Option<GroupLog>,
 }
 
-/// What a member is at the moment.
+/// A member's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// It follows, or wants to lead.
+    /// The member is a follower or candidate.
     Follows,
-    /// It was elected, and may not have everything that is committed.
+    /// The member has won an election, but may not have applied all committed entries yet.
     Elected,
-    /// It carries out requests.
+    /// The member is the leader and serves requests.
     Serves,
 }
 
-/// The core of one member.
+/// The core of one scheduler member.
 #[derive(Debug)]
 pub struct Replicated {
     settings: Settings,
     scheduler: Scheduler,
     node: Node<Log, Dice>,
     role: Role,
-    /// Its files have no terms: there is nobody else.
+    /// Whether the member is standalone and uses the log format without Raft terms.
     is_alone: bool,
-    /// It was deposed while it served.
+    /// Whether the member lost leadership while serving and must reload from disk.
     is_over: bool,
-    /// What requests have recorded and nobody has proposed.
+    /// Records that have been applied but not yet proposed.
     batch: Batch,
-    /// Entries that this leader has proposed, and the end of the facts in each.
+    /// The Raft index and end log position of each uncommitted entry that this leader has proposed.
     proposed: VecDeque<(u64, LogPosition)>,
-    /// Facts up to here are committed and applied.
+    /// The log position up to which records are committed and applied.
     committed: LogPosition,
-    /// The last entry that is applied, and its term.
+    /// The index and term of the last applied entry.
     applied: (u64, u64),
     unwritten: Option<Unwritten>,
     under_way: Option<UnderWay>,
@@ -123,16 +129,17 @@ pub struct Replicated {
     known: Known,
 }
 
-/// What a member knows beyond its disk, as long as its process lives.
+/// In-memory state that survives a reload from disk but not a process restart.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    /// Somebody has handed out ids and timestamps by this log: it is no old copy.
+    /// Whether a leader has allocated ids or timestamps from this log since startup, which proves
+    /// that it is not a stale backup.
     is_log_proven: bool,
-    /// The last entry when the process was started.
+    /// The last Raft log index when the process started.
     last_at_start: u64,
 }
 
-/// The generator of a Raft node.
+/// Adapts [`Rng`] to the Raft node's random number generator trait.
 #[derive(Debug)]
 struct Dice(Rng);
 
@@ -142,14 +149,15 @@ impl raft::Rng for Dice {
     }
 }
 
-/// Where the log of a member that is alone begins at each start.
+/// The hard state that a standalone member assumes at every start.
 const ALONE: HardState = HardState { term: 1, vote: 0, commit: 1 };
 
 impl Replicated {
-    /// A member as its disk remembers it. One that is alone leads when this returns.
+    /// Creates a member from its persisted state. A standalone member is already the leader when
+    /// this returns.
     ///
     /// # Errors
-    /// `Storage`: its log can't be that of a member.
+    /// Returns an error if the persisted Raft log is inconsistent or cannot be decoded.
     pub fn new(past: Past, settings: Settings, now: Now) -> Result<Replicated> {
         Replicated::begin(past, settings, now, None)
     }
@@ -175,7 +183,8 @@ impl Replicated {
             election_ticks: SCHEDULER_ELECTION_TICKS,
             applied: group.base.index,
             first_term: ALONE.term,
-            // What is carried out is proposed. The owner bounds it before.
+            // Applied records must always be proposed, so Raft must not reject them for their size.
+            // The backlog is limited before a request is applied.
             max_entry_bytes: usize::MAX,
             max_uncommitted_bytes: usize::MAX,
             read_mode: time::READ_MODE,
@@ -212,14 +221,14 @@ impl Replicated {
         Ok(member)
     }
 
-    /// Lets time pass: whoever owns the member calls this every
+    /// Advances the Raft node and the scheduler. The shell must call this every
     /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL).
     ///
     /// # Errors
-    /// The member has to stop; says why.
+    /// Any error is fatal, and the member must stop.
     pub fn tick(&mut self, now: Now) -> Result<()> {
-        // The last member of a group needs ticks until it is elected. Its campaign at the start fails if its log still has other
-        // members.
+        // The last remaining member of a group needs ticks until it is elected. Its campaign at
+        // startup fails if its log still lists other members.
         let needs_ticks = self.has_others() || self.leader().is_none();
         if needs_ticks && self.ticks.is_due(now.monotonic) {
             self.node.tick();
@@ -232,10 +241,11 @@ impl Replicated {
         self.settle(now)
     }
 
-    /// Takes a message of another member. One that makes no sense is dropped.
+    /// Processes a Raft message from another member. Invalid messages are dropped.
     ///
     /// # Errors
-    /// The member has to stop: the logs of two members contradict each other.
+    /// Any error is fatal, and the member must stop. For example, its log may conflict with another
+    /// member's.
     pub fn step(&mut self, message: Message, now: Now) -> Result<()> {
         if self.is_over {
             return Ok(());
@@ -246,30 +256,31 @@ impl Replicated {
         }
     }
 
-    /// A message to another member could not be sent.
+    /// Reports that a message to member `id` could not be sent.
     ///
     /// # Errors
-    /// The member has to stop; says why.
+    /// Any error is fatal, and the member must stop.
     pub fn unreachable(&mut self, id: u64, now: Now) -> Result<()> {
         self.node.report_unreachable(id);
         self.settle(now)
     }
 
-    /// The sending of a state to another member has ended.
+    /// Reports whether a snapshot was delivered to member `id`.
     ///
     /// # Errors
-    /// The member has to stop; says why.
+    /// Any error is fatal, and the member must stop.
     pub fn state_sent(&mut self, id: u64, has_arrived: bool, now: Now) -> Result<()> {
         let status = if has_arrived { SnapshotStatus::Finished } else { SnapshotStatus::Failed };
         self.node.report_snapshot(id, status);
         self.settle(now)
     }
 
-    /// Carries out a request; returns its answer, and what must be committed before anybody may see it. Whoever gives
-    /// the answer away asks [`may_answer`](Replicated::may_answer) before.
+    /// Applies a request. Returns its result and the log position that must be committed before the
+    /// result is sent. The caller must also check [`may_respond`](Replicated::may_respond) first.
     ///
     /// # Errors
-    /// `NotLeader`; `Busy` while the disks are too slow. Nothing was carried out then.
+    /// Returns `NotLeader` if this member is not serving, and `Busy` if too many records are
+    /// waiting for the disk. In both cases the request was not applied.
     pub fn ask<T>(
         &mut self,
         now: Now,
@@ -280,30 +291,30 @@ impl Replicated {
         self.collect();
         Ok(match answer {
             Ok(Answer { value, after }) => (Ok(value), after),
-            // A refusal rests on everything before it.
+            // An error depends on all earlier records.
             Err(error) => (Err(error), self.scheduler.position()),
         })
     }
 
-    /// Refuses requests that can't be carried out now.
+    /// Rejects requests if this member is not serving or the log backlog is full.
     fn check_asked(&self) -> Result<()> {
         if !self.serves() {
             return Err(self.not_leader());
         }
         if SCHEDULER_LOG_BYTES_WAITING_MAX <= self.batch.len() {
-            return Err(Error::Busy { reason: "the disk of the scheduler's log is too slow" });
+            return Err(Error::Busy { reason: "too many log writes are waiting for the disk" });
         }
         Ok(())
     }
 
-    /// Whether an answer may be seen that was found before `now`: what it rests on is committed, and nobody else can
-    /// have answered anything meanwhile. What is not committed yet needs no lease: that it gets committed proves as
-    /// much.
+    /// Returns whether a response computed before `now` may be sent once `after` is committed. If
+    /// `after` is already committed, this requires the leader lease, which rules out a newer
+    /// leader. Otherwise no lease is needed, because the commit itself confirms leadership.
     pub fn may_answer(&self, after: LogPosition, now: Duration) -> bool {
         self.committed < after || self.holds_lease(now)
     }
 
-    /// Collects what the last call has recorded.
+    /// Moves new records from the scheduler's outbox into the next batch.
     fn collect(&mut self) {
         for record in self.scheduler.take_outbox() {
             self.batch.push(&record);
@@ -311,61 +322,63 @@ impl Replicated {
         }
     }
 
-    /// Replaces the log by a snapshot once the API mode is chosen. Older binaries can read the snapshot but not the record.
+    /// Requests a snapshot once the API mode is chosen, because older binaries can read the
+    /// snapshot but not the `ApiModeChosen` record.
     fn snapshot_after(&mut self, record: &Record) {
         if matches!(record, Record::ApiModeChosen(_)) {
             self.shorten_log();
         }
     }
 
-    /// The state, as far as it is committed; of a member that serves, and a little more. What it says of regions may be
-    /// old.
+    /// Returns the scheduler state. A follower has only committed records, while the leader may
+    /// also have uncommitted ones. Region information may be stale.
     pub fn state(&self) -> &Scheduler {
         &self.scheduler
     }
 
-    /// What has come of learning since this was last asked ([`Scheduler::take_lesson`]).
+    /// Takes the latest outcome of id and TSO recovery (see [`Scheduler::take_recovery_outcome`]).
     pub fn take_lesson(&mut self) -> Option<Lesson> {
         self.scheduler.take_lesson()
     }
 
-    /// The cluster.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> ClusterId {
         self.scheduler.cluster_id()
     }
 
-    /// Up to here everything is committed, and applied here.
+    /// Returns the log position up to which records are committed and applied on this member.
     pub fn committed(&self) -> LogPosition {
         self.committed
     }
 
-    /// Whether it carries out requests.
+    /// Returns whether this member is the leader and is serving requests.
     pub fn serves(&self) -> bool {
         self.role == Role::Serves && !self.is_over
     }
 
-    /// Whether it was deposed while it served. It does nothing any more: its owner opens its files again, and goes on
-    /// with [`begin_again`](Replicated::begin_again). Who waits for an answer does not get it.
+    /// Returns whether this member lost leadership while serving. If so, it does no further work,
+    /// and pending responses must not be sent. The shell must reopen its files and call
+    /// [`reload`](Replicated::reload).
     pub fn is_over(&self) -> bool {
         self.is_over
     }
 
-    /// Who leads, as far as is known here.
+    /// Returns the id of the current leader, if known.
     pub fn leader(&self) -> Option<u64> {
         Some(self.node.role().leader).filter(|&leader| leader != 0)
     }
 
-    /// The refusal of somebody who does not lead.
+    /// Returns a `NotLeader` error with a hint for the current leader, if known.
     pub fn not_leader(&self) -> Error {
         Error::NotLeader { leader: self.leader().filter(|&leader| leader != self.node.id()) }
     }
 
-    /// Messages for others, each to the member that it names. They may be lost.
+    /// Takes the outbound Raft messages. Delivery may be unreliable.
     pub fn take_messages(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.messages)
     }
 
-    /// Whether there is anybody else.
+    /// Returns whether the group has any other members.
     fn has_others(&self) -> bool {
         let conf = self.node.conf();
         conf.members() != [self.node.id()]

@@ -1,9 +1,12 @@
-//! When a member's Raft node gets its ticks, and what a lease is worth by the clock.
+//! Raft tick timing, and conversion of the leader lease from ticks to monotonic time.
 //!
-//! A node counts ticks. One is due every [`SCHEDULER_TICK`]; it may come late, and the next one then comes sooner, but
-//! none is made up for. So a promise that lasts for n ticks lasts for n - 2 of these times at least, by the clock: its
-//! first tick may come at once, and have been late. A leader knows when each of its own ticks has begun: its lease ends
-//! by the clock, also if no tick came meanwhile.
+//! The Raft node measures time in ticks, one every [`SCHEDULER_TICK`]. A late tick shortens the
+//! interval to the next one, but missed ticks are not replayed. A period of n ticks therefore lasts
+//! at least n - 2 tick intervals: its first tick may fire immediately, and may itself be late by up
+//! to one interval.
+//!
+//! The leader records when each of its ticks started. Its lease expires by the monotonic clock,
+//! even if no tick has fired in the meantime.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -15,21 +18,22 @@ use types::{
 
 use super::Replicated;
 
-/// By how many percent one clock may run faster than another.
+/// The maximum tolerated clock drift between members, in percent.
 const DRIFT_PERCENT: u32 = 10;
 
-/// For how long a follower does not vote at least, in ticks' time.
+/// The minimum time for which a follower rejects votes after hearing from the leader, in tick
+/// intervals.
 const LEASE_TICKS: u32 = SCHEDULER_ELECTION_TICKS - 2;
 
 pub(super) const READ_MODE: ReadMode =
     ReadMode::Lease { ticks: LEASE_TICKS, drift_percent: DRIFT_PERCENT };
 
-/// When the latest ticks have begun.
+/// Schedules Raft ticks and records when the recent ones started.
 #[derive(Debug)]
 pub(super) struct Ticks {
-    /// The newest one last. Older ones than a lease may rest on are forgotten.
+    /// The start times of recent ticks, oldest first. Ticks too old to support a lease are dropped.
     begun: VecDeque<Duration>,
-    /// When the next one is due.
+    /// When the next tick is due.
     due: Duration,
 }
 
@@ -38,7 +42,7 @@ impl Ticks {
         Ticks { begun: VecDeque::from([now]), due: now + SCHEDULER_TICK }
     }
 
-    /// Whether another tick is due; it begins now, then.
+    /// Returns whether a tick is due, and if so records that it starts at `now`.
     pub(super) fn is_due(&mut self, now: Duration) -> bool {
         if now < self.due {
             return false;
@@ -52,7 +56,7 @@ impl Ticks {
         true
     }
 
-    /// When the tick began that was so many ago.
+    /// Returns the start time of the tick `ago` ticks before the current one.
     fn beginning(&self, ago: u64) -> Option<Duration> {
         let last = self.begun.len().checked_sub(1)?;
         let ago = usize::try_from(ago).ok()?;
@@ -61,7 +65,8 @@ impl Ticks {
 }
 
 impl Replicated {
-    /// Whether nobody else can lead at `now`.
+    /// Returns whether this member holds the leader lease at `now`, so that no other member can be
+    /// the leader.
     pub(super) fn holds_lease(&self, now: Duration) -> bool {
         if mutant!("answers_without_a_lease") {
             return true;
@@ -101,6 +106,6 @@ mod tests {
             assert!(SCHEDULER_TICK * LEASE_TICKS <= some[some.len() - 1] - some[0]);
         }
         let mean = (begun[begun.len() - 1] - begun[0]) / begun.len() as u32;
-        assert!(mean < SCHEDULER_TICK * 2, "they come about as often as they should: {mean:?}");
+        assert!(mean < SCHEDULER_TICK * 2, "mean tick interval is too long: {mean:?}");
     }
 }

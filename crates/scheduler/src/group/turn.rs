@@ -1,4 +1,5 @@
-//! What the Raft node wants done, as far as it needs no disk: messages, and what is committed.
+//! Handles the parts of a Raft `Ready` that need no disk I/O: role changes, outbound messages and
+//! committed entries.
 
 use raft::{ConfChange, Entry, EntryKind, Ready, RoleKind, Snapshot};
 use types::{
@@ -13,7 +14,7 @@ use crate::{
 };
 
 impl Replicated {
-    /// Carries out what the node wants, until it waits for the disk or for others.
+    /// Processes `Ready`s until the node has to wait for the disk or for other members.
     pub(super) fn settle(&mut self, now: Now) -> Result<()> {
         loop {
             while !self.is_over && self.node.has_ready() {
@@ -34,8 +35,9 @@ impl Replicated {
                 _ => Role::Follows,
             };
             if was_serving && !mutant!("a_deposed_leader_keeps_its_state") {
-                // The rest of this is lost, as with a crash. Nothing of it was promised.
-                sometimes!("group: a leader is deposed");
+                // Drop the rest of this `Ready`, as a crash would. None of it has been
+                // acknowledged.
+                sometimes!("group: the leader is deposed");
                 self.is_over = true;
                 return Ok(());
             }
@@ -52,12 +54,12 @@ impl Replicated {
         Ok(())
     }
 
-    /// The leader has sent a state in place of entries that it does not have any more.
+    /// Installs a snapshot that the leader sent in place of compacted entries.
     pub(super) fn install(&mut self, snapshot: Snapshot) -> Result<Installed> {
-        sometimes!("group: a member gets a snapshot");
+        sometimes!("group: a member installs a snapshot");
         let (records, position) = decode_state(&snapshot.data).map_err(|error| unread(&error))?;
         let state = Scheduler::recover(records.iter().cloned(), position);
-        let state = state.map_err(|error| contradiction(error.to_owned()))?;
+        let state = state.map_err(|error| contradiction(format!("member {} cannot install a snapshot: {error}", self.node.id())))?;
         if state.cluster_id() != self.cluster_id() {
             let (expected, found) = (self.cluster_id(), state.cluster_id());
             return Err(Error::ClusterMismatch { expected, found });
@@ -69,7 +71,8 @@ impl Replicated {
         Ok(Installed { meta: snapshot.meta, records, position })
     }
 
-    /// A quorum has this entry. What this leader has proposed was carried out before.
+    /// Applies a committed entry. The serving leader skips the entry's records, since it applied
+    /// them before proposing.
     fn apply(&mut self, entry: &Entry, now: Now) -> Result<()> {
         let is_own = self.serves();
         let facts = match entry.kind {
@@ -87,7 +90,7 @@ impl Replicated {
             for record in decode_facts(&facts).map_err(|error| unread(&error))? {
                 self.scheduler
                     .follow(&record, now)
-                    .map_err(|error| contradiction(error.to_owned()))?;
+                    .map_err(|error| contradiction(format!("member {} cannot apply entry {}: {error}", self.node.id(), entry.index)))?;
                 self.hear_of(&record, entry.index);
                 self.snapshot_after(&record);
             }
@@ -108,23 +111,25 @@ impl Replicated {
         Ok(())
     }
 
-    /// Somebody hands out ids or timestamps by this log.
+    /// Marks the log as current if a leader has extended an id or TSO window since this process
+    /// started.
     fn hear_of(&mut self, record: &Record, index: u64) {
         let is_window = matches!(record, Record::IdWindow { .. } | Record::TsoWindow { .. });
         self.known.is_log_proven |= is_window && self.known.last_at_start < index;
     }
 }
 
-/// The log has something that this program does not know.
+/// Converts a failure to decode a Raft entry or snapshot into a storage error.
 fn unread(error: &DecodeError) -> Error {
-    engine::Error::unreadable("the log of the scheduler's group", error.to_string(), error).into()
+    engine::Error::unreadable("the scheduler's Raft log", error.to_string(), error).into()
 }
 
 fn contradiction(detail: String) -> Error {
     Error::Contradiction { detail }
 }
 
-/// Two members contradict each other, or a file what was promised.
+/// Converts a fatal Raft error, which means that this member's log conflicts with another member's
+/// or with its own persisted state.
 pub(super) fn broken(error: raft::Error) -> Error {
     contradiction(error.to_string())
 }

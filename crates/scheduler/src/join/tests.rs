@@ -1,4 +1,5 @@
-//! Stores that join, come back, are copied and lose their disks, without a network.
+//! Store registration tests, covering restarts, copied data directories and replaced disks. They
+//! use no network.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ fn region(peers: Vec<Peer>) -> Region {
     Region { id: RegionId(10), range: KeyRange::all(), epoch, peers }
 }
 
-/// A store of today's program that answers where it says that it is.
+/// Returns a join request from an up-to-date store that is reachable at its address.
 fn joining(id: u64, address: &str, standing: Option<&Standing>) -> Joining {
     Joining {
         store: store(id, address),
@@ -35,7 +36,8 @@ fn join(scheduler: &mut Scheduler, joining: Joining) -> Result<Joined> {
     scheduler.join(joining, ClusterConfig::default()).map(|answer| answer.value)
 }
 
-/// The next start of a store: a new incarnation, which is confirmed if the store is taken.
+/// Simulates a store restart: proposes a new incarnation, and confirms it if the store is
+/// registered.
 fn start(scheduler: &mut Scheduler, id: u64, address: &str, data: &mut Standing) -> Result<Joined> {
     data.level = scheduler.level();
     data.propose(fresh());
@@ -46,13 +48,13 @@ fn start(scheduler: &mut Scheduler, id: u64, address: &str, data: &mut Standing)
     joined
 }
 
-/// A number that nobody had.
+/// Returns a unique incarnation number.
 fn fresh() -> u64 {
     static LAST: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
     LAST.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
 }
 
-/// A cluster whose first store is at `a`.
+/// Returns a bootstrapped cluster whose first store has address `a`.
 fn cluster() -> Scheduler {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let first_regions = vec![region(vec![peer(11, 1)])];
@@ -61,7 +63,7 @@ fn cluster() -> Scheduler {
     scheduler
 }
 
-/// What a restart makes of it.
+/// Returns the scheduler state as recovered after a restart.
 fn restarted(scheduler: &Scheduler) -> Scheduler {
     Scheduler::recover(scheduler.snapshot(), scheduler.position()).unwrap()
 }
@@ -84,7 +86,7 @@ fn a_new_cluster_begins_at_the_level_that_its_first_store_knows() {
     let is_new = |record: &Record| {
         matches!(record, Record::LevelRaised(_) | Record::StoreIncarnation { .. })
     };
-    assert!(!older.snapshot().iter().any(is_new), "an older scheduler can still read the folder");
+    assert!(!older.snapshot().iter().any(is_new), "the snapshot should remain readable by an older scheduler");
 }
 
 #[test]
@@ -95,11 +97,11 @@ fn the_level_is_raised_once_every_store_has_said_that_it_knows_it() {
     join(&mut scheduler, joining(1, "a", None)).unwrap();
     let newest = FeatureLevel::NEWEST;
     let refused = scheduler.raise_level(newest).unwrap_err();
-    assert_eq!(refused.to_string(), "feature level 3 is not known yet to store 2 (b)");
+    assert_eq!(refused.to_string(), "feature level 3 is not yet supported by store 2 (b)");
     assert!(scheduler.raise_level(FeatureLevel(newest.0 + 1)).is_err());
 
     join(&mut scheduler, joining(2, "b", None)).unwrap();
-    // After a restart nobody has said anything yet.
+    // Supported levels are not persisted, so the stores must report them again after a restart.
     let mut scheduler = restarted(&scheduler);
     assert!(scheduler.raise_level(newest).is_err());
     for id in [1, 2] {
@@ -125,13 +127,13 @@ fn a_copy_of_a_store_is_refused_and_the_original_goes_on() {
         let refused = start(&mut scheduler, 2, "c", &mut copy).unwrap_err();
         assert!(matches!(refused, Error::OutdatedData { id: StoreId(2) }), "{refused}");
     }
-    // One that was made a moment ago is as new as the original, which runs.
+    // A fresh copy has the latest incarnation, but is rejected because the original is running.
     let mut copy = joining(2, "c", Some(&original));
     copy.found.runs_elsewhere = true;
     let refused = join(&mut scheduler, copy).unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "store 2 runs at b: what was started here is a copy of its data"
+        "store 2 is already running at b: this process was started on a copy of its data"
     );
     assert_eq!(scheduler.get_store(StoreId(2)).unwrap().value.store.address, "b");
     let mut scheduler = restarted(&scheduler);
@@ -179,7 +181,7 @@ fn a_store_that_nobody_reaches_gets_no_place_but_one_that_had_it_keeps_it() {
         Joining { found, ..joining(id, address, None) }
     };
     let refused = join(&mut scheduler, unreached(2, "b")).unwrap_err();
-    assert_eq!(refused.to_string(), "the scheduler does not reach store 2 at b: refused");
+    assert_eq!(refused.to_string(), "scheduler cannot reach store 2 at b: refused");
     assert_eq!(refused.code(), types::Code::StoreNotReached);
     join(&mut scheduler, unreached(1, "a")).unwrap();
     join(&mut scheduler, unreached(1, "c")).unwrap_err();
@@ -187,7 +189,7 @@ fn a_store_that_nobody_reaches_gets_no_place_but_one_that_had_it_keeps_it() {
     let found = Found { there: There::Other(StoreId(1)), runs_elsewhere: false };
     let at_anothers = Joining { found, ..joining(2, "a", None) };
     let refused = join(&mut scheduler, at_anothers).unwrap_err();
-    assert!(refused.to_string().ends_with("store 1 answers there"), "{refused}");
+    assert!(refused.to_string().ends_with("store 1 is listening on that address"), "{refused}");
 
     let mut empty = Scheduler::new(ClusterId(7), ApiMode::V1);
     join(&mut empty, unreached(1, "a")).unwrap_err();
@@ -200,7 +202,7 @@ fn of_two_first_stores_the_second_forgets_its_regions() {
     let mut second = joining(2, "b", None);
     second.first_regions = vec![region(vec![peer(21, 2)])];
     assert_eq!(join(&mut scheduler, second).unwrap(), Joined::MustForgetRegions);
-    assert!(scheduler.get_store(StoreId(2)).is_err(), "it is not known before it has");
+    assert!(scheduler.get_store(StoreId(2)).is_err(), "the store should not be registered until it discards its regions");
     join(&mut scheduler, joining(2, "b", None)).unwrap();
 }
 
@@ -229,7 +231,7 @@ fn a_machine_with_a_new_disk_is_taken_at_its_old_address_and_filled() {
     alive(&mut scheduler, now, &[1, 2, 3]);
     let _ = scheduler.region_heartbeat(report.clone()).unwrap();
 
-    // It was heard of a moment ago, and its disk is gone.
+    // Store 3 sent a heartbeat just now, but its machine comes back with a new disk and store id.
     join(&mut scheduler, joining(4, "c", None)).unwrap();
     assert_eq!((state(&scheduler, 3), state(&scheduler, 4)), (StoreState::Offline, StoreState::Up));
     for _ in 0..60 {
@@ -240,7 +242,7 @@ fn a_machine_with_a_new_disk_is_taken_at_its_old_address_and_filled() {
             crate::testing::execute(&mut report, &order.instruction, false).unwrap();
         }
         let living = report.region.peers.iter().filter(|peer| peer.store_id != StoreId(3));
-        assert!(2 <= living.count(), "a majority is never lost");
+        assert!(2 <= living.count(), "the region should keep its quorum throughout");
     }
     let mut stores: Vec<u64> = report.region.peers.iter().map(|peer| peer.store_id.0).collect();
     stores.sort_unstable();
@@ -271,7 +273,7 @@ fn a_machine_that_was_started_without_its_disk_stays_when_it_has_it_again() {
     join(&mut scheduler, joining(1, "a", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Up);
 
-    // Who was sent away by an operator leaves, however often it is started.
+    // A store that an administrator decommissioned stays offline across restarts.
     let _ = scheduler.remove_store(StoreId(1)).unwrap();
     join(&mut scheduler, joining(1, "c", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Offline);

@@ -1,7 +1,8 @@
-//! How a change becomes steps.
+//! Builds the operator steps for a planned change.
 //!
-//! A peer that leads does not go before another leads. A peer that comes does not vote before it has its data, and one
-//! that goes does not go before the new one votes; save in the style [`Direct`](ChangeStyle::Direct), see there.
+//! Leadership is transferred before the leader's peer is removed. A new peer is promoted only after
+//! it has caught up, and the old peer is removed only after that promotion. The
+//! [`Direct`](ChangeStyle::Direct) style is an exception, since it does not use learners.
 
 use types::{
     Peer, PeerId, PeerRole, StoreId,
@@ -15,16 +16,16 @@ use crate::{
     config::ChangeStyle,
 };
 
-/// What an operator will do.
+/// The steps of an operator that has not started yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Draft {
     pub(crate) steps: Vec<Step>,
-    /// What must be durable before anybody sees the ids in it.
+    /// The log position that must be durable before the peer ids in the steps are sent.
     pub(crate) rests_on: LogPosition,
 }
 
 impl Plan {
-    /// Whether an id for a new peer is needed.
+    /// Returns whether the plan creates a peer and therefore needs a new peer id.
     pub(crate) fn needs_id(&self, region: &RegionInfo) -> bool {
         match self.change {
             Change::Add { store } | Change::Replace { to: store, .. } => {
@@ -35,7 +36,8 @@ impl Plan {
     }
 }
 
-/// The steps of a plan. `new` is the id for a new peer. `None`: the region is not in a state in which it can be done.
+/// Builds the steps for a plan, using `new` as the id of any new peer. Returns `None` if the change
+/// does not apply to the region's current state.
 pub(crate) fn build(
     plan: &Plan,
     region: &RegionInfo,
@@ -82,7 +84,7 @@ pub(crate) fn build(
             let mut steps = Vec::new();
             let leaving = changing(PeerRole::DemotingVoter);
             if let Some(leader) = leaving.map(|peer| peer.store_id).find(|&s| region.is_led_by(s)) {
-                sometimes!("a leader that loses its vote is found in a joint state");
+                sometimes!("the leader is a demoting voter in a joint configuration");
                 let to = picture.best_leader(region, leader)?;
                 steps.push(Step::TransferLeader { from: leader, to });
             }
@@ -126,7 +128,8 @@ fn replace(
         }
     };
     let leads = region.is_led_by(from) && !mutant!("leaders_are_removed");
-    // The new voter can lead as well; the others are preferred because they can do so now.
+    // Prefer an existing voter as the transferee, because the new voter cannot take over until it
+    // has caught up.
     let next_leader = picture.best_leader(region, from);
     let transfer = |to| Step::TransferLeader { from, to };
     let is_dead =
@@ -145,7 +148,8 @@ fn replace(
             steps.extend(leads.then(|| transfer(next_leader.unwrap_or(to))));
             steps.push(remove);
         }
-        // A voter without data beside one that does not answer: that may be no majority. So the dead one goes first.
+        // With one voter down and a new one still empty, the region could lose its quorum. Remove
+        // the down voter first.
         ChangeStyle::Direct if is_dead => steps.insert(0, remove),
         ChangeStyle::Direct => {
             steps.extend(leads.then(|| transfer(next_leader.unwrap_or(to))));
@@ -161,7 +165,7 @@ fn replace(
     Some(steps)
 }
 
-/// A new peer, if the store has none yet.
+/// Returns a new voter peer on `store`, or `None` if the region already has a peer there.
 fn new_peer(region: &RegionInfo, store: StoreId, id: PeerId) -> Option<Peer> {
     let role = PeerRole::Voter;
     region.region.peer_on(store).is_none().then_some(Peer { id, store_id: store, role })

@@ -1,8 +1,8 @@
-//! The operators that are running: at most one for a region, in what order they take each other's place, and when they
-//! are asked for again.
+//! The operator controller. It runs at most one operator per region, replaces operators by
+//! priority, and resends their steps.
 //!
-//! Reports and orders get lost. So an order is repeated until a report shows its effect, and an operator that takes too
-//! long is given up: the checkers see what it has left.
+//! Heartbeats and steps can be lost, so a step is resent until a heartbeat shows its effect. An
+//! operator that runs for too long times out, and the checkers repair any intermediate state.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,69 +18,69 @@ use crate::{
     cluster::{Health, RegionInfo, RegionTree},
 };
 
-/// How often the leader of a region is asked for the same step without having reported.
+/// How often a step is resent to a region leader that has not sent a heartbeat.
 const PUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How an operator stands.
+/// The status of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// It goes on.
+    /// The operator is still running.
     Running,
-    /// All steps are done.
+    /// All steps have finished.
     Success,
-    /// It took too long.
+    /// The operator did not finish within its timeout.
     Timeout,
-    /// It was given up; says why.
+    /// The operator was cancelled for the given reason.
     Canceled(&'static str),
-    /// One of higher priority has taken its place.
+    /// A higher-priority operator replaced this one.
     Replaced,
 }
 
-/// What operators share a limit with.
+/// A group of operators that share a concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
-    /// What somebody wants has no limit.
+    /// Admin operators have no limit.
     Admin,
     Repair,
     MovePeers,
     MoveLeaders,
 }
 
-/// Orders to send, and what must be durable before.
+/// The steps waiting to be sent, and the log position that must be durable first.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// One for a region: a newer one knows better.
+    /// At most one step per region. A newer step replaces an unsent one.
     pub(crate) orders: BTreeMap<RegionId, Order>,
     pub(crate) after: LogPosition,
 }
 
-/// The operators that are running, and how those before them ended.
+/// The running operators and the results of recently finished ones.
 #[derive(Debug, Default)]
 pub(crate) struct Operators {
     running: BTreeMap<RegionId, Operator>,
-    /// One for a region, with the time of its end.
+    /// The last finished operator of each region, with its end time.
     finished: BTreeMap<RegionId, (OperatorInfo, Duration)>,
     outbox: Outbox,
 }
 
 impl Operators {
-    /// What is being done to a region.
+    /// Returns the region's running operator.
     pub(crate) fn get(&self, region: RegionId) -> Option<&Operator> {
         self.running.get(&region)
     }
 
-    /// All that is being done.
+    /// Returns all running operators.
     pub(crate) fn running(&self) -> impl Iterator<Item = &Operator> {
         self.running.values()
     }
 
-    /// What is being done to a region, or what was done last.
+    /// Describes the region's running operator, or else its last finished one.
     pub(crate) fn info(&self, region: RegionId) -> Option<OperatorInfo> {
         let running = self.running.get(&region).map(|operator| operator.info(Status::Running));
         running.or_else(|| self.finished.get(&region).map(|(info, _)| info.clone()))
     }
 
-    /// Whether more of that class may begin.
+    /// Returns whether the class is below its concurrency limit.
     pub(crate) fn has_room_for(&self, class: Class, config: &ScheduleConfig) -> bool {
         let limit = match class {
             Class::Admin => return true,
@@ -91,13 +91,14 @@ impl Operators {
         self.running.values().filter(|operator| operator.class() == class).count() < limit
     }
 
-    /// Whether an operator of that priority may begin: nothing is being done to the region that is as urgent.
+    /// Returns whether an operator with this priority can start, i.e. the region has no operator of
+    /// equal or higher priority.
     pub(crate) fn may_begin(&self, region: RegionId, priority: super::Priority) -> bool {
         mutant!("several_operators_for_a_region")
             || self.get(region).is_none_or(|running| running.priority < priority)
     }
 
-    /// Begins an operator, which takes the place of a less urgent one, and asks for its first step.
+    /// Starts an operator, replacing any running one, and queues its first step.
     pub(crate) fn begin(
         &mut self,
         operator: Operator,
@@ -106,7 +107,7 @@ impl Operators {
         now: Duration,
     ) {
         if self.running.contains_key(&operator.region) {
-            sometimes!("an operator takes the place of another");
+            sometimes!("an operator replaces a lower-priority one");
             self.end(operator.region, Status::Replaced, now);
         }
         self.running.insert(operator.region, operator);
@@ -115,16 +116,17 @@ impl Operators {
         }
     }
 
-    /// Gives up what is being done to a region; says whether there was anything.
+    /// Cancels the region's running operator. Returns whether there was one.
     pub(crate) fn cancel(&mut self, region: RegionId, now: Duration) -> bool {
         let is_running = self.running.contains_key(&region);
         if is_running {
-            self.end(region, Status::Canceled("somebody has cancelled it"), now);
+            self.end(region, Status::Canceled("requested by an administrator"), now);
         }
         is_running
     }
 
-    /// The leader of a region has reported: what to ask it for, and what must be durable before.
+    /// Advances the region's operator after a heartbeat. Returns the step to send, if any, and the
+    /// log position that must be durable first.
     pub(crate) fn on_report(
         &mut self,
         region: &RegionInfo,
@@ -132,7 +134,7 @@ impl Operators {
         now: Duration,
     ) -> Option<(Order, LogPosition)> {
         let operator = self.running.get_mut(&region.region.id)?;
-        // What was to be sent is for an older state.
+        // Drop any queued step, since it was based on an older heartbeat.
         self.outbox.orders.remove(&region.region.id);
         let leader = region.leader?;
         let instruction = match operator.judge(region, health) {
@@ -149,7 +151,7 @@ impl Operators {
         Some((order, operator.rests_on))
     }
 
-    /// Gives up what takes too long, asks again for what was asked long ago, and forgets what ended long ago.
+    /// Times out overdue operators, resends unfinished steps, and drops old operator results.
     pub(crate) fn on_tick(&mut self, regions: &RegionTree, health: &Health<'_>, now: Duration) {
         self.finished.retain(|_, (_, end)| now.saturating_sub(*end) < OPERATOR_RECORD_TTL);
         let needs_care = |operator: &&Operator| {
@@ -160,15 +162,15 @@ impl Operators {
         let due = self.running.values().filter(needs_care);
         let due: Vec<RegionId> = due.map(|operator| operator.region).collect();
         for id in due {
-            let operator = self.running.get_mut(&id).expect("it is running");
+            let operator = self.running.get_mut(&id).expect("a due operator should be running");
             operator.next_push = now + PUSH_INTERVAL;
             let late = operator.is_late(now);
             let Some(region) = regions.get(id) else {
-                self.end(id, Status::Canceled("the region is gone"), now);
+                self.end(id, Status::Canceled("the region no longer exists"), now);
                 continue;
             };
             if late {
-                sometimes!("an operator takes too long");
+                sometimes!("an operator times out");
                 self.end(id, Status::Timeout, now);
             } else if let Some((order, after)) = self.on_report(region, health, now) {
                 self.push(order, after);
@@ -176,7 +178,8 @@ impl Operators {
         }
     }
 
-    /// Takes the orders that are to be sent without having been asked for, and what must be durable before.
+    /// Takes the steps to push without waiting for a heartbeat, and the log position that must be
+    /// durable first.
     pub(crate) fn take_orders(&mut self) -> Outbox {
         std::mem::take(&mut self.outbox)
     }
@@ -190,7 +193,7 @@ impl Operators {
     }
 
     fn end(&mut self, region: RegionId, status: Status, now: Duration) {
-        let operator = self.running.remove(&region).expect("only what is running ends");
+        let operator = self.running.remove(&region).expect("only a running operator can end");
         self.outbox.orders.remove(&region);
         self.finished.insert(region, (operator.info(status), now));
     }

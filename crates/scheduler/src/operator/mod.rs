@@ -1,12 +1,13 @@
-//! Operators: what is wanted done to a region, step by step.
+//! Operators, which carry out a change to a region as a sequence of steps.
 //!
-//! A decision is a [`Plan`]: one [`Change`] of one region, without ids. It becomes an [`Operator`], a list of steps
-//! (`build.rs`), when nothing else is being done to that region (`controller.rs`). The leader of the region is then
-//! asked for the next step until its reports say that the step is done. Every step can be asked for twice, and an
-//! operator that is forgotten in any step leaves a region that the checkers know how to tidy up.
+//! A scheduling decision is a [`Plan`]: one [`Change`] to one region, without peer ids. If the
+//! region has no conflicting operator (`controller.rs`), the plan is turned into an [`Operator`]
+//! with a list of steps (`build.rs`). The current step is sent to the region leader repeatedly
+//! until a heartbeat shows that it is finished. Steps are idempotent, and the checkers can repair
+//! the region if an operator is lost at any step.
 //!
-//! Invariant: no step takes a region's majority away. What a step needs for that is checked against the latest report
-//! each time before it is asked for (`step.rs`).
+//! Invariant: no step causes a region to lose its quorum. A step's preconditions are checked
+//! against the latest heartbeat every time before it is sent (`step.rs`).
 
 mod build;
 mod controller;
@@ -30,69 +31,69 @@ use crate::{
     cluster::{Health, Load, RegionInfo},
 };
 
-/// One change of one region that is wanted.
+/// A planned change to one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) region: RegionId,
-    /// What for, in a word or two.
+    /// The operator's short name, such as `balance-region`.
     pub(crate) desc: &'static str,
     pub(crate) cause: Cause,
     pub(crate) priority: Priority,
     pub(crate) change: Change,
 }
 
-/// A change of a region.
+/// A change that an operator can make to a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// One voter more.
+    /// Adds a voter.
     Add {
-        /// On which store.
+        /// The store to add the voter on.
         store: StoreId,
     },
-    /// A learner becomes a voter.
+    /// Promotes a learner to a voter.
     Promote {
-        /// On which store.
+        /// The store that has the learner.
         store: StoreId,
     },
-    /// One peer less.
+    /// Removes a peer.
     Remove {
-        /// On which store.
+        /// The store that has the peer.
         store: StoreId,
     },
-    /// A voter on another store takes the place of one.
+    /// Moves a voter to another store.
     Replace {
-        /// The store that has the peer now.
+        /// The store that currently has the voter.
         from: StoreId,
-        /// The store that gets one; it may have a learner already.
+        /// The target store. If it already has a learner, that learner is promoted.
         to: StoreId,
     },
-    /// Another voter leads.
+    /// Transfers leadership to another voter.
     TransferLeader {
-        /// On which store.
+        /// The store that has the transferee.
         to: StoreId,
     },
-    /// A joint change that somebody began comes to its end.
+    /// Leaves a joint configuration.
     LeaveJoint,
-    /// It becomes several regions.
+    /// Splits the region.
     Split {
-        /// Where, in the form in which keys are stored; none: in the middle.
+        /// The split keys in their stored encoding. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
 }
 
-/// Why something is done.
+/// The component that created an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
-    /// Stores should be equally loaded.
+    /// A balancer created the operator to even out store load.
     Balance,
-    /// A region should have its replicas.
+    /// A checker created the operator to repair a region.
     Replica,
-    /// Somebody has asked for it.
+    /// An administrator requested the operator.
     Admin,
 }
 
 impl Cause {
-    /// The word on the wire.
+    /// Returns the operator kind name used in PD's API.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Cause::Balance => "balance",
@@ -102,117 +103,120 @@ impl Cause {
     }
 }
 
-/// What takes the place of what.
+/// An operator's priority, which determines whether it can replace a running operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
-    /// Waits until nothing else is being done to the region.
+    /// Starts only if the region has no running operator.
     Normal,
-    /// Takes the place of what is normal.
+    /// Replaces a running operator of normal priority.
     High,
 }
 
-/// What the leader of a region is asked to do.
+/// The action that a region leader must perform for an operator step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Instruction {
-    /// Change one peer: a simple change of the members.
+    /// Changes one peer with a simple conf change.
     ChangePeer(PeerChange),
-    /// Change several peers at once, by way of a joint state. None: leave that state.
+    /// Changes several peers atomically by entering a joint configuration. An empty list leaves the
+    /// joint configuration.
     ChangePeers(Vec<PeerChange>),
-    /// Let another voter lead.
+    /// Transfers leadership to another voter.
     TransferLeader {
-        /// That voter.
+        /// The voter to transfer leadership to.
         to: Peer,
     },
-    /// Split the region.
+    /// Splits the region.
     Split {
-        /// Where, in the form in which keys are stored; none: in the middle.
+        /// The split keys in their stored encoding. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
 }
 
-/// The change of one peer. Doing it again changes nothing.
+/// An idempotent change to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerChange {
-    /// What becomes of it.
+    /// The type of change.
     pub kind: PeerChangeKind,
-    /// The peer, with the role that it gets.
+    /// The affected peer, with its new role.
     pub peer: Peer,
 }
 
-/// What becomes of a peer.
+/// The type of a peer change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerChangeKind {
-    /// It is a voter from now on, whether it is new or a learner.
+    /// Adds a voter, or promotes a learner.
     Voter,
-    /// It is a learner from now on, whether it is new or a voter.
+    /// Adds a learner, or demotes a voter.
     Learner,
-    /// It is gone from now on.
+    /// Removes the peer.
     Remove,
 }
 
-/// An instruction and whom it is for.
+/// An operator step addressed to a region leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// Which region.
+    /// The target region.
     pub region: RegionId,
-    /// Its epoch as last reported. Whoever finds another one ignores the order.
+    /// The region epoch from the last heartbeat. The leader ignores the step if its epoch differs.
     pub epoch: RegionEpoch,
-    /// Its leader as last reported.
+    /// The region leader from the last heartbeat.
     pub leader: Peer,
-    /// What to do.
+    /// The action to perform.
     pub instruction: Instruction,
 }
 
-/// What is being done to a region, or was.
+/// A description of a running or finished operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperatorInfo {
-    /// Which region.
+    /// The region that the operator changes.
     pub region: RegionId,
-    /// What for.
+    /// The operator's short name, such as `balance-region`.
     pub desc: &'static str,
-    /// The words on the wire: what it touches, and why it is done.
+    /// The operator kinds used in PD's API: what it changes (`leader`, `region`) and which
+    /// component created it.
     pub kinds: Vec<&'static str>,
-    /// All of its steps.
+    /// All steps of the operator, in order.
     pub steps: Vec<Step>,
-    /// How many of them are done.
+    /// The number of finished steps.
     pub done: usize,
-    /// How it stands.
+    /// The operator's status.
     pub status: Status,
 }
 
-/// What is being done to a region.
+/// A running operator.
 #[derive(Clone, Debug)]
 pub(crate) struct Operator {
     pub(crate) region: RegionId,
     pub(crate) desc: &'static str,
     pub(crate) cause: Cause,
     pub(crate) priority: Priority,
-    /// Of the region when this was decided.
+    /// The region epoch when the operator was created.
     origin: RegionEpoch,
     steps: Vec<Step>,
     done: usize,
     started: Duration,
-    /// When to ask for the next step again.
+    /// When to resend the current step.
     next_push: Duration,
-    /// The ids in it are not shown to anybody before the log is durable up to here.
+    /// The log position that must be durable before any step is sent, because steps contain newly
+    /// allocated peer ids.
     rests_on: LogPosition,
 }
 
-/// What a report means to an operator.
+/// The result of checking an operator against a region heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Ask for this.
+    /// Send this instruction to the region leader.
     Ask(Instruction),
-    /// Nothing to ask for now.
+    /// There is nothing to send yet.
     Wait,
-    /// It is over.
+    /// The operator has ended with this status.
     Over(Status),
 }
 
 impl Operator {
     pub(crate) fn new(plan: &Plan, draft: Draft, origin: RegionEpoch, now: Duration) -> Operator {
         let Draft { steps, rests_on } = draft;
-        assert!(!steps.is_empty(), "an operator does something");
+        assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
         let (started, next_push) = (now, now);
         Operator {
@@ -229,19 +233,20 @@ impl Operator {
         }
     }
 
-    /// Whether it changes who has a replica, and not only who leads.
+    /// Returns whether the operator changes the region's peers, as opposed to only transferring
+    /// leadership or splitting.
     pub(crate) fn moves_peers(&self) -> bool {
         self.steps.iter().any(Step::changes_peers)
     }
 
-    /// How long it may take.
+    /// Returns how long the operator may run before it times out.
     fn timeout(&self) -> Duration {
         const MOVE: Duration = Duration::from_secs(10 * 60);
         const TRANSFER: Duration = Duration::from_secs(10);
         if self.moves_peers() { MOVE } else { TRANSFER }
     }
 
-    /// Its words on the wire.
+    /// Returns the operator kinds used in PD's API.
     fn kinds(&self) -> Vec<&'static str> {
         let transfers = self.steps.iter().any(|step| matches!(step, Step::TransferLeader { .. }));
         let mut kinds = Vec::new();
@@ -262,7 +267,7 @@ impl Operator {
         }
     }
 
-    /// Counts the steps that a report shows to be done, and says what comes next.
+    /// Advances past the steps that the heartbeat shows as finished, and returns what to do next.
     fn judge(&mut self, region: &RegionInfo, health: &Health<'_>) -> Verdict {
         while let Some(step) = self.steps.get(self.done)
             && step.is_done(region, self.origin)
@@ -273,14 +278,14 @@ impl Operator {
         let epoch = region.region.epoch;
         if !mutant!("operators_ignore_the_epoch") {
             if epoch.version != self.origin.version {
-                sometimes!("an operator ends because its region was split");
-                return Verdict::Over(Status::Canceled("the region has another range"));
+                sometimes!("an operator is cancelled by a region split");
+                return Verdict::Over(Status::Canceled("the region's key range changed"));
             }
             let ours: u64 =
                 self.steps[..=self.done].iter().map(|step| step.conf_ver_changes(region)).sum();
             if self.origin.conf_ver + ours < epoch.conf_ver {
-                sometimes!("an operator ends because somebody else changed the peers");
-                return Verdict::Over(Status::Canceled("somebody else changed the peers"));
+                sometimes!("an operator is cancelled by an unrelated conf change");
+                return Verdict::Over(Status::Canceled("an unrelated conf change was applied to the region"));
             }
         }
         match step.permission(region, health) {
@@ -290,7 +295,7 @@ impl Operator {
         }
     }
 
-    /// Adds to `loads` what stores will hold once this is done and do not hold yet.
+    /// Adds the effect of the operator's unfinished steps to the store loads.
     pub(crate) fn weigh(&self, region: &RegionInfo, loads: &mut BTreeMap<StoreId, Load>) {
         let weight = region.weight();
         let mut change = |store: StoreId, change: &dyn Fn(&mut Load)| {
@@ -323,7 +328,8 @@ impl Operator {
                 | Step::Split { .. } => {}
             }
         }
-        // A peer that was added still needs its data, from a snapshot as a rule.
+        // A new peer counts as being added until it is a voter, since it usually needs a snapshot
+        // first.
         for step in &self.steps {
             let (Step::AddLearner { peer } | Step::AddPeer { peer }) = step else { continue };
             let has_caught_up = region
@@ -349,7 +355,7 @@ impl Instruction {
     }
 }
 
-/// The peer with that id.
+/// Returns the region's peer with the given id.
 fn peer_by_id(region: &RegionInfo, id: PeerId) -> Option<&Peer> {
     region.region.peers.iter().find(|peer| peer.id == id)
 }

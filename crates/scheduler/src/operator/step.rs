@@ -1,8 +1,9 @@
-//! Steps: when one is done, when it may be asked for, and what is asked.
+//! Operator steps, with their completion checks, preconditions and instructions.
 //!
-//! Whether a step is done is seen in the region's report alone, so that it does not matter who did it, when, or how
-//! often it was asked for. `conf_ver` grows by one for each peer that a change concerns, as in TiKV; an operator whose
-//! region has changed more often than its own steps explain is not alone with it.
+//! Completion is determined from the region heartbeat alone, so it does not matter who made the
+//! change or how often the step was sent. As in TiKV, `conf_ver` increases by one for each peer
+//! that a conf change affects. If it has increased by more than the operator's own steps explain,
+//! the region was changed concurrently.
 
 use std::fmt;
 
@@ -14,72 +15,73 @@ use types::{
 use super::{Instruction, PeerChangeKind, peer_by_id};
 use crate::cluster::{Health, Liveness, RegionInfo, StoreState, is_joint, is_pending};
 
-/// One step of an operator.
+/// A single step of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A store gets a peer that only receives.
+    /// Adds a learner and waits for it to catch up.
     AddLearner {
         /// The new peer.
         peer: Peer,
     },
-    /// A store gets a peer that votes from the beginning.
+    /// Adds a voter directly and waits for it to catch up.
     AddPeer {
         /// The new peer.
         peer: Peer,
     },
-    /// A learner that has caught up becomes a voter.
+    /// Promotes a learner that has caught up.
     PromoteLearner {
-        /// The learner.
+        /// The learner to promote.
         peer: Peer,
     },
-    /// A peer goes.
+    /// Removes a peer.
     RemovePeer {
-        /// The peer.
+        /// The peer to remove.
         peer: Peer,
     },
-    /// Another store leads.
+    /// Transfers leadership to another store.
     TransferLeader {
-        /// The store that leads now.
+        /// The store of the current leader.
         from: StoreId,
-        /// The store that shall.
+        /// The store of the transferee.
         to: StoreId,
     },
-    /// A learner that has caught up and a voter begin to change places.
+    /// Enters a joint configuration that promotes a caught-up learner and demotes a voter.
     EnterJoint {
-        /// The learner.
+        /// The learner to promote.
         promote: Peer,
-        /// The voter.
+        /// The voter to demote.
         demote: Peer,
     },
-    /// That change comes to its end.
+    /// Leaves the joint configuration.
     LeaveJoint {
-        /// How many peers change by it.
+        /// The number of peers whose role changes.
         peers: u64,
     },
-    /// The region becomes several.
+    /// Splits the region.
     Split {
-        /// Where; none: in the middle.
+        /// The split keys. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
 }
 
-/// Whether a step may be asked for.
+/// The result of checking a step's preconditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Permission {
     Given,
-    /// Not while the region is in this state, which will pass.
+    /// The step is not safe yet, but may become safe later.
     Wait,
-    /// The state will not pass; says why.
+    /// The step cannot succeed, for the given reason.
     Never(&'static str),
 }
 
 impl Step {
-    /// Whether it changes who has a replica.
+    /// Returns whether the step is a conf change.
     pub(super) fn changes_peers(&self) -> bool {
         !matches!(self, Step::TransferLeader { .. } | Step::Split { .. })
     }
 
-    /// Whether a report shows that it is done. `origin` is the region's epoch when its operator began.
+    /// Returns whether the heartbeat shows the step as finished. `origin` is the region epoch when
+    /// the operator started.
     pub(super) fn is_done(&self, region: &RegionInfo, origin: RegionEpoch) -> bool {
         let role = |peer: &Peer| peer_by_id(region, peer.id).map(|peer| peer.role);
         match self {
@@ -101,7 +103,7 @@ impl Step {
         }
     }
 
-    /// By how much a report shows that `conf_ver` has grown through it.
+    /// Returns how much of the increase in the region's `conf_ver` is explained by this step.
     pub(super) fn conf_ver_changes(&self, region: &RegionInfo) -> u64 {
         let role = |peer: &Peer| peer_by_id(region, peer.id).map(|peer| peer.role);
         match self {
@@ -119,7 +121,7 @@ impl Step {
         }
     }
 
-    /// Whether it may be asked for in the state that a report shows.
+    /// Checks whether the step can be sent safely, given the region's last heartbeat.
     pub(super) fn permission(&self, region: &RegionInfo, health: &Health<'_>) -> Permission {
         let peers = &region.region.peers;
         let voters = || peers.iter().filter(|peer| peer.role != PeerRole::Learner);
@@ -127,17 +129,17 @@ impl Step {
         match self {
             Step::AddLearner { peer } | Step::AddPeer { peer } => {
                 if known(peer).is_some() {
-                    // It is there and has to catch up. No use in waiting for one that nobody hears of.
+                    // The peer exists and is catching up. Stop waiting if its store is down.
                     return match health.liveness(peer.store_id) {
                         Liveness::Down => Permission::Never("the new peer's store is down"),
                         Liveness::Disconnected | Liveness::Serving => Permission::Wait,
                     };
                 }
                 if region.region.peer_on(peer.store_id).is_some() {
-                    return Permission::Never("the store has another peer");
+                    return Permission::Never("the target store already has a peer of this region");
                 }
                 if !health.is_serving(peer.store_id) {
-                    return Permission::Never("the new peer's store is not there");
+                    return Permission::Never("the new peer's store is not serving");
                 }
                 let with_it = voters().chain([peer]);
                 match self {
@@ -149,16 +151,16 @@ impl Step {
             }
             Step::PromoteLearner { peer } => {
                 let Some(learner) = known(peer) else {
-                    return Permission::Never("the learner is gone");
+                    return Permission::Never("the learner no longer exists");
                 };
                 becoming_voter(region, health, learner, voters().chain([learner]))
             }
             Step::EnterJoint { promote, demote } => {
                 let Some(learner) = known(promote) else {
-                    return Permission::Never("the learner is gone");
+                    return Permission::Never("the learner no longer exists");
                 };
                 if known(demote).is_none_or(|voter| voter.role != PeerRole::Voter) {
-                    return Permission::Never("the old peer is no voter any more");
+                    return Permission::Never("the peer to demote is no longer a voter");
                 }
                 let afterwards = voters().filter(|voter| voter.id != demote.id).chain([learner]);
                 becoming_voter(region, health, learner, afterwards)
@@ -170,7 +172,7 @@ impl Step {
                 });
                 let afterwards = voters().filter(|peer| peer.role != PeerRole::DemotingVoter);
                 if leader_goes {
-                    Permission::Never("the leader would lose its vote")
+                    Permission::Never("leaving the joint state would demote the leader")
                 } else if health.has_majority(region, afterwards) {
                     Permission::Given
                 } else {
@@ -180,10 +182,10 @@ impl Step {
             Step::RemovePeer { peer } => {
                 let Some(peer) = known(peer) else { return Permission::Wait };
                 if region.is_led_by(peer.store_id) && !mutant!("leaders_are_removed") {
-                    return Permission::Never("the peer leads");
+                    return Permission::Never("the peer to remove is the leader");
                 }
                 if is_joint(peer.role) {
-                    return Permission::Never("the peer is in a joint change");
+                    return Permission::Never("the peer to remove is in a joint state");
                 }
                 let rest = voters().filter(|voter| voter.id != peer.id);
                 if peer.role == PeerRole::Learner
@@ -192,7 +194,7 @@ impl Step {
                 {
                     Permission::Given
                 } else {
-                    sometimes!("a removal waits for a majority");
+                    sometimes!("a peer removal waits for a healthy quorum");
                     Permission::Wait
                 }
             }
@@ -202,21 +204,21 @@ impl Step {
                     .peer_on(*to)
                     .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter));
                 let Some(voter) = voter else {
-                    return Permission::Never("there is no voter to lead");
+                    return Permission::Never("the target store has no voter of this region");
                 };
                 if health.is_healthy(region, voter) {
                     Permission::Given
                 } else if health.liveness(*to) == Liveness::Serving {
                     Permission::Wait
                 } else {
-                    Permission::Never("the new leader's store is not there")
+                    Permission::Never("the transferee's store is disconnected or down")
                 }
             }
             Step::Split { .. } => Permission::Given,
         }
     }
 
-    /// What the leader is asked to do.
+    /// Returns the instruction to send to the region leader.
     pub(super) fn instruction(&self, region: &RegionInfo) -> Instruction {
         let change = Instruction::change;
         match self {
@@ -230,7 +232,7 @@ impl Step {
                 Instruction::ChangePeer(change(PeerChangeKind::Remove, *peer))
             }
             Step::TransferLeader { to, .. } => Instruction::TransferLeader {
-                to: *region.region.peer_on(*to).expect("a transfer is permitted to a voter"),
+                to: *region.region.peer_on(*to).expect("the precondition check should have found the transferee"),
             },
             Step::EnterJoint { promote, demote } => Instruction::ChangePeers(vec![
                 change(PeerChangeKind::Voter, *promote),
@@ -242,7 +244,7 @@ impl Step {
     }
 }
 
-/// Whether `learner` may become a voter, one of `afterwards`.
+/// Checks whether `learner` can be promoted safely. `afterwards` is the resulting set of voters.
 fn becoming_voter<'p>(
     region: &RegionInfo,
     health: &Health<'_>,
@@ -252,7 +254,7 @@ fn becoming_voter<'p>(
     match health.state(learner.store_id) {
         Some(StoreState::Up) => {}
         Some(StoreState::Offline | StoreState::Tombstone) | None => {
-            return Permission::Never("the learner's store is on its way out");
+            return Permission::Never("the learner's store is offline or removed");
         }
     }
     if health.is_lost(region, learner) {
@@ -264,7 +266,7 @@ fn becoming_voter<'p>(
     }
 }
 
-/// Whether `voters` have a majority even while one of them has no data yet.
+/// Returns whether `voters` have a healthy quorum without counting `empty`, which has no data yet.
 fn majority_beside<'p>(
     health: &Health<'_>,
     region: &RegionInfo,

@@ -1,8 +1,10 @@
-//! What is made of what stores have, when others have lost it: a lost scheduler ([`rebuild()`]), and regions whose majority is
-//! gone for good ([`plan_regions`]).
+//! Disaster recovery from the data on surviving stores: rebuilding a lost scheduler
+//! ([`rebuild()`]), and recovering regions that have permanently lost their quorum
+//! ([`plan_regions`]).
 //!
-//! Both are functions of [`Survivor`]es. They ask nobody and change nothing: who calls them shows what will be done, and has
-//! it done when somebody has agreed.
+//! Both are pure functions of what the stores report (see [`Survivor`]). They perform no I/O and
+//! change nothing. The caller shows the plan to the administrator and executes it after
+//! confirmation.
 
 mod rebuild;
 mod regions;
@@ -15,19 +17,20 @@ use types::{Bytes, Inventory, KeyRange};
 
 use crate::Store;
 
-/// What a store says of itself and has of its cluster.
+/// The metadata and data inventory reported by a surviving store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survivor {
-    /// As it registers. Without an address if only its disk was asked.
+    /// The store's metadata. The address is empty if the inventory was read directly from its disk.
     pub store: Store,
-    /// What it has.
+    /// The replicas and high-water marks found on the store.
     pub inventory: Inventory,
 }
 
-/// The keys that none of these ranges has, which are in the order of their first keys and may overlap.
+/// Returns the key ranges that `ranges` do not cover. The input must be sorted by start key and may
+/// overlap.
 fn holes<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Vec<KeyRange> {
     let mut holes = Vec::new();
-    // Where the next range has to begin; `None`: all keys after it have one.
+    // The first key not covered so far, or `None` if the end of the key range has been reached.
     let mut next = Some(Bytes::new());
     for range in ranges {
         let Some(start) = next else { break };

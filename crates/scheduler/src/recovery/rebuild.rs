@@ -1,8 +1,9 @@
-//! A scheduler whose folder is lost, made anew from its stores.
+//! Rebuilds a scheduler whose data directory was lost, using the metadata on the stores.
 //!
-//! Stores know the cluster's id, who they are, and their regions with all members. Of each region the newest epoch counts;
-//! where two regions share keys, one was cut since, and the one with the greater version has them. Ids begin far above every
-//! one that a store has seen, and timestamps above all that were given out by a clock that was right.
+//! Each store knows the cluster id, its own id, and the peers of its regions. For each region, the
+//! newest epoch wins. If two regions overlap, one of them predates a split, and the one with the
+//! higher version wins. Ids resume far above the highest id that any store has seen. Timestamps
+//! resume above any that a scheduler with a correct clock could have allocated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,54 +12,54 @@ use types::{ApiMode, ClusterId, Holds, KeyRange, Region, Seen, StoreId, TimeStam
 use super::{Survivor, holes};
 use crate::{ClusterConfig, Now, Record, Scheduler, Store, StoreState};
 
-/// Why nothing can be made of what was heard.
+/// The reason why a scheduler cannot be rebuilt from the stores' reports.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// Nobody was asked.
-    #[error("no store was asked")]
+    /// The list of stores is empty.
+    #[error("no stores were queried")]
     Nobody,
-    /// Stores of several clusters.
-    #[error("store {} belongs to cluster {}, store {} to cluster {}", one.0, one.1, other.0, other.1)]
+    /// The stores belong to different clusters.
+    #[error("store {} belongs to cluster {}, but store {} belongs to cluster {}", one.0, one.1, other.0, other.1)]
     SeveralClusters {
-        /// A store and its cluster.
+        /// The first store and its cluster id.
         one: (StoreId, ClusterId),
-        /// Another one.
+        /// A store with a different cluster id.
         other: (StoreId, ClusterId),
     },
-    /// One is a copy of the other.
-    #[error("two of those who were asked say that they are store {store}: one is a copy")]
+    /// Two stores have the same id, so one is a copy of the other's data directory.
+    #[error("two of the queried stores have store id {store}: one is a copy")]
     Twice {
-        /// Which.
+        /// The duplicate store id.
         store: StoreId,
     },
-    /// No store has a region: what there is of the cluster is elsewhere.
-    #[error("none of the stores that were asked has a region")]
+    /// None of the stores has a region, so the cluster's data must be on other stores.
+    #[error("none of the queried stores has any regions")]
     NoRegions,
 }
 
-/// What stores know of their cluster, put together.
+/// Cluster metadata reconstructed from the stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rebuilt {
-    /// Its id.
+    /// The cluster id.
     pub cluster_id: ClusterId,
-    /// Which commands it takes.
+    /// The cluster's API mode.
     pub api_mode: ApiMode,
-    /// The stores that were asked, by id.
+    /// The queried stores, ordered by id.
     pub stores: Vec<Store>,
-    /// Stores that regions name and that were not asked.
+    /// The stores that have peers in the regions but were not queried.
     pub missing: Vec<StoreId>,
-    /// The regions, in the order of their keys.
+    /// The regions in key order.
     pub regions: Vec<Region>,
-    /// Keys that no region has of which a store was asked.
+    /// The key ranges that no region on the queried stores covers.
     pub holes: Vec<KeyRange>,
-    /// What all stores have seen.
+    /// The combined high-water marks of the queried stores.
     pub seen: Seen,
 }
 
-/// Puts together what stores know of their cluster.
+/// Reconstructs the cluster metadata from the stores' reports.
 ///
 /// # Errors
-/// They contradict each other, or know nothing.
+/// Returns an error if the reports conflict, or contain no stores or no regions.
 pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, Unusable> {
     let first = &survivors.first().ok_or(Unusable::Nobody)?.inventory;
     let mut stores = BTreeMap::new();
@@ -94,16 +95,17 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, Unusable> {
 }
 
 impl Rebuilt {
-    /// The millisecond at which timestamps go on: after all that stores have seen, and after all that a scheduler with the
-    /// same clock can have given out or reserved.
+    /// Returns the physical time in milliseconds at which timestamps resume. It is above everything
+    /// the stores have seen, and above anything that a scheduler with the same clock could have
+    /// allocated or reserved.
     pub fn time_ms(&self, now: Now) -> u64 {
         let seen = self.seen.timestamp.max(self.seen.timestamp_bound);
         let ahead = u64::try_from(limits::TSO_AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
         (seen.physical_ms() + 1).max(now.wall_ms.saturating_add(ahead))
     }
 
-    /// The scheduler of this cluster. Stores that were not asked are known by their ids: they say the rest themselves, or
-    /// their replicas are replaced.
+    /// Builds the scheduler state. Stores that were not queried are registered by id only. They
+    /// either register their metadata later or have their replicas replaced.
     pub fn into_scheduler(self, now: Now, config: ClusterConfig) -> Scheduler {
         let end_ms = self.time_ms(now);
         let Rebuilt { cluster_id, api_mode, stores, missing, regions, seen, .. } = self;
@@ -132,7 +134,7 @@ impl Rebuilt {
     }
 }
 
-/// The regions as they were cut last, in the order of their keys.
+/// Returns the newest non-overlapping regions across all stores, in key order.
 fn newest_regions(survivors: &[Survivor]) -> Vec<Region> {
     let replicas = survivors.iter().flat_map(|survivor| &survivor.inventory.replicas);
     let mut regions: Vec<&Region> =
@@ -146,7 +148,7 @@ fn newest_regions(survivors: &[Survivor]) -> Vec<Region> {
     tree.iter().map(|info| info.region.clone()).collect()
 }
 
-/// The largest id that the stores name.
+/// Returns the highest store, region or peer id in the inventories.
 fn highest_id(survivors: &[Survivor]) -> u64 {
     let inventories = survivors.iter().map(|survivor| &survivor.inventory);
     inventories.fold(0, |highest, inventory| {
@@ -167,7 +169,8 @@ mod tests {
 
     const NOW: Now = Now { monotonic: std::time::Duration::ZERO, wall_ms: 1_000_000 };
 
-    /// A region on `stores`, whose peers have ids that end with their stores'.
+    /// Returns a region with a voter on each of `stores`. A peer's id is ten times the region id
+    /// plus the store id.
     fn region(id: u64, (start, end): (&str, &str), epoch: (u64, u64), stores: &[u64]) -> Region {
         let peer = |store: &u64| Peer {
             id: PeerId(id * 10 + store),
@@ -225,7 +228,7 @@ mod tests {
         let refused = |survivors: &[Survivor]| rebuild(survivors).unwrap_err().to_string();
         assert_eq!(
             refused(&[survivor(1, &everything), other]),
-            "store 1 belongs to cluster 7, store 2 to cluster 8"
+            "store 1 belongs to cluster 7, but store 2 belongs to cluster 8"
         );
         assert!(refused(&[survivor(1, &everything), survivor(1, &[])]).contains("one is a copy"));
         assert_eq!(rebuild(&[survivor(1, &[])]), Err(Unusable::NoRegions));
@@ -256,7 +259,7 @@ mod tests {
         assert_eq!(scheduler.cluster_config().unwrap().value, config);
         let found = scheduler.get_region(b"k").unwrap().value.unwrap();
         assert_eq!(found.region.id, RegionId(2));
-        // Store 2 was not asked. It may report, and nobody may take its id.
+        // Store 2 was not queried, but it is registered by id and can send heartbeats.
         let stats = crate::StoreStats { store_id: StoreId(2), ..Default::default() };
         assert!(scheduler.store_heartbeat(NOW, stats).is_ok());
     }

@@ -1,12 +1,14 @@
-//! Regions that have lost the majority of their voters for good: what is left of them, and how they go on.
+//! Plans unsafe recovery for regions that have permanently lost a majority of their voters.
 //!
-//! Of each such region the replica with the furthest log goes on alone, whatever its role was: if any has everything that was
-//! committed, it does. Who voted there is gone, so that writes may be missing which the others had acknowledged. A region of
-//! which nobody has anything begins again without data.
+//! For each such region, the replica with the most up-to-date log is forced to become the sole
+//! voter, even if it was a learner. If any surviving replica has all committed entries, that one
+//! does. Acknowledged writes may still be lost, since a quorum is gone. A region with no surviving
+//! replica is recreated empty.
 //!
-//! The plan is made anew after each step, from what stores have then: a log that is carried out may cut a region, and the new
-//! parts have lost their majority as well. So a step is never repeated because it was forgotten, and whoever carries out the
-//! plan remembers nothing but which stores are gone.
+//! The plan is recomputed from fresh store inventories after each step, because applying the
+//! remaining log entries may split a region into new regions that also lack a quorum. The executor
+//! therefore needs no state other than the set of lost stores, and never repeats a step that has
+//! already taken effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,66 +17,70 @@ use types::{
     Replica, StoreId,
 };
 
-/// No removed peer can have taken part in so many changes of the members that nobody was told of.
+/// An upper bound on the number of unreported conf changes that a lost peer could have applied. It
+/// is added to `conf_ver` to supersede such peers.
 const CHANGES_UNKNOWN_MAX: u64 = 1000;
 
-/// A region that one replica goes on with.
+/// A plan to force one surviving replica to become the region's sole voter and leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alone {
-    /// On this store.
+    /// The store that has the chosen replica.
     pub store: StoreId,
-    /// The epoch that the region has there.
+    /// The replica's current region epoch.
     pub epoch: RegionEpoch,
-    /// The region as it is to be.
+    /// The region metadata after recovery.
     pub region: Region,
-    /// The last entry that it has.
+    /// The last entry in the replica's Raft log.
     pub last: LogPoint,
-    /// The stores of its voters that are gone.
+    /// The lost stores that had voters of the region.
     pub lost: Vec<StoreId>,
 }
 
-/// Keys of which nobody has a replica any more.
+/// A plan to create an empty region for a key range with no surviving replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Empty {
-    /// Where a new region is to begin.
+    /// The store to create the region on.
     pub store: StoreId,
-    /// The keys.
+    /// The key range of the new region.
     pub range: KeyRange,
-    /// The version of its range: greater than that of those who had the keys.
+    /// The new region's epoch version, which is higher than that of the previous regions in this
+    /// range.
     pub version: u64,
 }
 
-/// A region that can't be brought back yet: a store that may have more of it does not answer, or is busy with it.
+/// A region that cannot be recovered yet, because a store that may have a newer replica is
+/// unreachable or has only partial data so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// Which region.
+    /// The id of the blocked region.
     pub region: RegionId,
-    /// For whom it waits.
+    /// The stores that recovery is waiting for.
     pub stores: Vec<StoreId>,
 }
 
-/// What is to be done about regions without a majority.
+/// A recovery plan for the regions that have lost their quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionsPlan {
-    /// Regions that go on with one replica. They come first.
+    /// The regions to recover from a single replica. These are executed first.
     pub alone: Vec<Alone>,
-    /// Regions that begin again, when none goes on alone any more.
+    /// The empty regions to create once `force_leaders` is empty.
     pub empty: Vec<Empty>,
-    /// Regions that wait.
+    /// The regions that cannot be recovered yet.
     pub waiting: Vec<Waiting>,
-    /// How many regions have a majority. Nothing is done to them.
+    /// The number of regions that still have a quorum and are left unchanged.
     pub healthy: usize,
 }
 
 impl RegionsPlan {
-    /// Whether nothing is left to be done.
+    /// Returns whether recovery is complete.
     pub fn is_over(&self) -> bool {
         self.alone.is_empty() && self.empty.is_empty() && self.waiting.is_empty()
     }
 }
 
-/// Makes a plan for the regions that have lost their majority with the stores of `gone`. `left` is what the others have, as far
-/// as they answer, and `known` are the regions as the scheduler knows them.
+/// Plans the recovery of regions that lost their quorum with `lost_stores`. `survivors` contains
+/// the inventories of the remaining stores that responded, and `known` contains the scheduler's
+/// cached regions.
 pub fn plan_regions(gone: &BTreeSet<StoreId>, left: &[Inventory], known: &[Region]) -> RegionsPlan {
     let situation = Situation::new(gone, left, known);
     let mut plan = RegionsPlan::default();
@@ -102,9 +108,9 @@ pub fn plan_regions(gone: &BTreeSet<StoreId>, left: &[Inventory], known: &[Regio
     plan
 }
 
-/// What is left of a region.
+/// The surviving replicas of one region.
 struct Found<'a> {
-    /// The region with the newest members that somebody knows.
+    /// The newest region metadata among the replicas.
     newest: &'a Region,
     replicas: Vec<(StoreId, &'a Replica)>,
 }
@@ -140,7 +146,8 @@ impl<'a> Situation<'a> {
         Situation { gone, left, regions, known }
     }
 
-    /// Whether these members can't decide anything any more. In a joint state both halves have to agree.
+    /// Returns whether these peers can no longer form a quorum. A joint configuration needs a
+    /// majority of both the old and the new voters.
     fn has_lost_majority(&self, peers: &[Peer]) -> bool {
         let is_lost = |votes: fn(PeerRole) -> bool| {
             let voters = peers.iter().filter(|peer| votes(peer.role));
@@ -155,7 +162,8 @@ impl<'a> Situation<'a> {
             || is_joint && is_lost(|role| matches!(role, PeerRole::Voter | PeerRole::DemotingVoter))
     }
 
-    /// How a region goes on that has lost its majority; or the stores for which it has to wait, if there are any.
+    /// Plans a forced leader for a region without a quorum. On failure, returns the stores to wait
+    /// for, or an empty list if no usable replica survives.
     fn revive(&self, found: &Found<'a>) -> Result<Alone, Vec<StoreId>> {
         let members = &found.newest.peers;
         let silent = members
@@ -197,7 +205,8 @@ impl<'a> Situation<'a> {
         })
     }
 
-    /// The keys of a region that no other one has taken since. Those that a split took are at its end: a region keeps its start.
+    /// Returns the region's key range without any part that a newer region has taken over. Only the
+    /// end can shrink, because a region keeps its start key in a split.
     fn own_keys(&self, region: &Region) -> KeyRange {
         let others = self.regions.values().map(|found| found.newest);
         let taken = others.filter(|other| {
@@ -211,7 +220,7 @@ impl<'a> Situation<'a> {
         KeyRange { start: region.range.start.clone(), end }
     }
 
-    /// An epoch that is later than any that was reached by somebody with these keys.
+    /// Returns an epoch that supersedes every known epoch for this region and its key range.
     fn later_epoch(&self, region: &Region) -> RegionEpoch {
         let of_known = self.known.iter().filter(|known| {
             known.id == region.id || !known.range.intersect(&region.range).is_empty()
@@ -225,7 +234,9 @@ impl<'a> Situation<'a> {
         RegionEpoch { conf_ver: newest.conf_ver + CHANGES_UNKNOWN_MAX, version: newest.version + 1 }
     }
 
-    /// Plans what becomes of keys that no store has that answers: they begin again if everybody is gone who had them.
+    /// Plans the recovery of a key range that no responding store covers. It is recreated empty
+    /// only if its previous region has lost its quorum and none of its stores is merely
+    /// unreachable.
     fn fill(&self, hole: &KeyRange, plan: &mut RegionsPlan) {
         let mut start = hole.start.clone();
         let mut inside: Vec<&Region> =
@@ -242,7 +253,7 @@ impl<'a> Situation<'a> {
             let is_silent = |store: &StoreId| !self.left.contains(store);
             match self.has_lost_majority(&region.peers) && !alive.iter().any(is_silent) {
                 true => self.begin(part, region.epoch.version + 1, plan),
-                // It may be on its way from store to store.
+                // A replica may still exist, for example if it is being moved between stores.
                 false => plan.waiting.push(Waiting { region: region.id, stores: alive }),
             }
             if start.is_empty() {
@@ -254,14 +265,15 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// The same for keys of which the scheduler knows no region either.
+    /// Plans an empty region for a key range that the scheduler's cache does not cover either.
     fn fill_unknown(&self, range: KeyRange, plan: &mut RegionsPlan) {
         let versions = self.regions.values().map(|found| found.newest.epoch.version);
         self.begin(range, versions.max().unwrap_or(0) + 1, plan);
     }
 
-    /// All of these begin on one store, the same in each plan: it refuses what it has begun already. Elsewhere an order that is
-    /// carried out late would make a second region with the same keys. Placement spreads them afterwards.
+    /// Plans an empty region. Every plan picks the same store, which rejects duplicate requests.
+    /// With different stores, a delayed request could create a second region for the same range.
+    /// Normal scheduling spreads the regions afterwards.
     fn begin(&self, range: KeyRange, version: u64, plan: &mut RegionsPlan) {
         if let Some(&store) = self.left.first() {
             plan.empty.push(Empty { store, range, version });
@@ -269,7 +281,8 @@ impl<'a> Situation<'a> {
     }
 }
 
-/// Whether a region among `known` has lost its majority with the stores of `gone`, or keys have no region.
+/// Returns whether any region in `known` lost its quorum with `lost_stores`, or the regions leave a
+/// gap in the key range.
 pub(crate) fn is_anything_lost<'a>(
     gone: &BTreeSet<StoreId>,
     known: impl Iterator<Item = &'a Region>,

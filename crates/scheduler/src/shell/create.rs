@@ -1,4 +1,4 @@
-//! The folder of a scheduler before its first start.
+//! Creates a scheduler's data directory before its first start.
 
 use std::{path::Path, sync::Arc};
 
@@ -9,19 +9,22 @@ use types::{ApiMode, ClusterId, limits::SCHEDULER_LOG_BYTES};
 use super::{Options, recover};
 use crate::{Result, Scheduler, storage::Storage};
 
-/// Whether a scheduler is in `dir`, or most of one.
+/// Returns whether `dir` contains a scheduler, including one whose creation was interrupted just
+/// before writing `FORMAT`.
 ///
 /// # Errors
-/// `Storage`: the folder can't be read, or its `FORMAT` is damaged or of a newer version.
+/// Returns `Storage` if the directory cannot be read, or its `FORMAT` file is corrupt or has a
+/// newer version.
 pub fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     Ok(data_dir::look(fs, dir)?.is_some() || Storage::is_begun(fs, dir)?)
 }
 
-/// Puts the state of `scheduler` into `dir`, durably and as a whole or not at all, as if it had run there. A start finds it.
+/// Atomically and durably writes the state of `scheduler` to `dir`, from where the next start loads
+/// it.
 ///
 /// # Errors
-/// `Storage`: another process uses the folder, or somebody's state is in it, which is not touched; or the machine refuses an
-/// operation.
+/// Returns `Storage` if another process has locked the directory or an I/O operation fails. Also
+/// returns `Storage` if the directory already contains a scheduler, which is left untouched.
 pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> {
     let (locked, member_id) = (LockedDir::lock(Arc::clone(&fs), dir)?, Options::MEMBER_ID);
     if locked.is_new() && !Storage::is_begun(&*fs, dir)? {
@@ -32,25 +35,26 @@ pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> 
         && locked.is_new()
         && found.cluster_id() == scheduler.cluster_id()
     {
-        // An earlier call was cut short before its last step.
+        // An earlier call was interrupted just before writing FORMAT.
         return Ok(locked.create(identity(found, member_id)).map(drop)?);
     }
     let whose = match found {
         Ok(found) if found.is_bootstrapped().value => {
             format!("the scheduler of cluster {}", found.cluster_id())
         }
-        Ok(found) => format!("a new cluster, {}, which no store has joined", found.cluster_id()),
-        Err(error) => format!("a scheduler that can't be read ({error})"),
+        Ok(found) => format!("the scheduler of cluster {}, which no store has joined yet", found.cluster_id()),
+        Err(error) => format!("unreadable scheduler data ({error})"),
     };
-    let detail = format!("has {whose}: move it away first");
+    let detail = format!("already contains {whose}: move it away first");
     Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into())
 }
 
-/// Prepares `dir` for a member that others have taken in
-/// ([`Replicated::add_member`](crate::group::Replicated::add_member)), and who will send it their state.
+/// Prepares `dir` for a member that was added to a group with
+/// [`Replicated::add_member`](crate::group::Replicated::add_member) and will receive a snapshot
+/// from the leader.
 ///
 /// # Errors
-/// As of [`create`].
+/// Returns the same errors as [`create`].
 pub fn create_joining(
     fs: Arc<dyn Fs>,
     dir: &Path,
@@ -60,19 +64,19 @@ pub fn create_joining(
 ) -> Result<()> {
     let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
     if locked.is_new() && Storage::is_begun(&*fs, dir)? {
-        let detail = "has the state of a scheduler: move it away first".to_owned();
+        let detail = "already contains scheduler data: move it away first".to_owned();
         return Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into());
     }
     let scheduler = Scheduler::new(cluster_id, api_mode);
     if !locked.is_new() {
-        // Says whose it is.
+        // `create` fails here, with an error that names the directory's current owner.
         return Ok(locked.create(identity(&scheduler, member_id)).map(drop)?);
     }
     Storage::create_joining(fs, dir, &scheduler.snapshot(), SCHEDULER_LOG_BYTES)?;
     Ok(locked.create(identity(&scheduler, member_id)).map(drop)?)
 }
 
-/// Makes a folder that has no state yet that of `scheduler`.
+/// Initializes an empty directory with the state of `scheduler`.
 pub(super) fn begin(
     fs: Arc<dyn Fs>,
     locked: LockedDir,
@@ -86,7 +90,7 @@ pub(super) fn begin(
     Ok((data_dir, storage))
 }
 
-/// What the folder of `scheduler` says of itself.
+/// Returns the identity to store in the directory's `FORMAT` file.
 pub(super) fn identity(scheduler: &Scheduler, member_id: u64) -> Identity {
     let (cluster_id, api_mode) = (scheduler.cluster_id(), scheduler.api_mode());
     Identity { cluster_id, api_mode, owner: Owner::Scheduler { id: member_id } }

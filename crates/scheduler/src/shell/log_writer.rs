@@ -1,16 +1,17 @@
-//! The thread "scheduler-log": does to the disk what the member wants, with one sync for all who wait.
+//! The `scheduler-log` thread, which performs the member's disk writes with group commit.
 //!
-//! While one sync is under way the next batch collects. When the log has grown too long a snapshot takes its place;
-//! requests that must wait for the log wait that much longer, all others do not notice.
+//! While one fsync is in flight, the next batch accumulates. When the log grows too large, the
+//! thread replaces it with a snapshot. That delays only the requests that are waiting for the log.
 //!
-//! A member that was deposed begins again from what its disk remembers: this thread reads that.
+//! This thread also reloads the state from disk after the member loses leadership.
 
 use std::sync::Arc;
 
 use super::{Directory, Inside, Shared, past};
 use crate::{Error, Result, group::Task, storage::Storage};
 
-/// Runs until the scheduler is shut down and everything is written, or until something fails.
+/// Runs until the scheduler has shut down and all pending records are written, or until an error
+/// occurs.
 pub(super) fn run(shared: &Shared, storage: Storage, dir: &Directory) {
     let cause = match serve(shared, storage, dir) {
         Ok(()) => Error::ShutDown,
@@ -19,7 +20,7 @@ pub(super) fn run(shared: &Shared, storage: Storage, dir: &Directory) {
     shared.progress.stop(&cause);
 }
 
-/// What comes next.
+/// The log writer's next action.
 enum Next {
     Write(Task),
     BeginAgain,
@@ -55,7 +56,7 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
     }
 }
 
-/// Waits for something to do.
+/// Blocks until the log writer has something to do.
 fn next(shared: &Shared) -> Result<Next> {
     let mut inside = shared.lock()?;
     loop {
@@ -66,14 +67,15 @@ fn next(shared: &Shared) -> Result<Next> {
         let task = member.next_task(shared.now())?;
         let closing = *closing;
         if let Some(task) = task {
-            // The others may write while this disk does.
+            // Send the Raft messages first, so that the followers write in parallel with this
+            // member.
             shared.let_go(inside);
             return Ok(Next::Write(task));
         }
         if closing {
             return Ok(Next::Stop);
         }
-        // What a panic has left is not written.
+        // After a panic the state may be inconsistent, so it must not be written.
         inside = shared.work.wait(inside).map_err(|_| Error::Panicked)?;
     }
 }

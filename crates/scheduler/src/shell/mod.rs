@@ -1,12 +1,16 @@
-//! The scheduler of a process: the core of a member behind a mutex, its disk behind a thread.
+//! The scheduler's shell: it holds the member's core behind a mutex and performs disk I/O on a
+//! dedicated thread.
 //!
-//! A request takes the mutex for the call alone, never over I/O; its records join the batch that the log writer takes
-//! next. If its answer rests on something that is not committed yet it waits, outside of the mutex.
+//! A request holds the mutex only while it calls the core, never during I/O. Its records join the
+//! batch that the log writer takes next. If the response depends on uncommitted records, the
+//! request waits for them after releasing the mutex.
 //!
-//! Whoever gives the member an input, under the mutex, also looks at what has come of it before he lets go
-//! ([`Shared::let_go`]): messages leave, the log writer wakes up, answers are released.
+//! Any thread that feeds the core an input also processes its output when releasing the mutex
+//! ([`Shared::flush_and_unlock`]). This sends Raft messages, wakes the log writer and releases
+//! waiting responses.
 //!
-//! Invariant: the order of records in the batch is the order of the calls, since both happen under the same mutex.
+//! Invariant: records appear in the batch in the order of the calls, because both happen under the
+//! same mutex.
 
 mod create;
 mod log_writer;
@@ -32,38 +36,40 @@ use crate::{
 pub use create::{create, create_joining, exists};
 use progress::{Progress, Wait};
 
-/// Takes messages to other members, each to the one that it names. Called under the scheduler's mutex: it must not
-/// wait. What it can't take may be lost.
+/// A callback that sends Raft messages to other members. It is called with the scheduler's mutex
+/// held, so it must not block. It may drop messages.
 pub type Carrier = Arc<dyn Fn(Vec<raft::Message>) + Send + Sync>;
 
-/// How a scheduler is started.
+/// Startup options for a scheduler.
 #[derive(Clone)]
 pub struct Options {
-    /// The API mode of a new cluster.
+    /// The API mode to use when creating a new cluster.
     pub api_mode: ApiMode,
-    /// Whether an existing directory may have another API mode than `api_mode`.
+    /// Whether to accept an existing data directory whose API mode differs from `api_mode`.
     pub adopts_api_mode: bool,
-    /// Who this member is. Its id is fixed by the first start; not 0, which clients take for "none".
+    /// This member's identity. The id is fixed at the first start. It must not be 0, which clients
+    /// treat as "no member".
     pub member: Member,
-    /// Draws the cluster id at the first start, and then what placement chooses among equals.
+    /// The random number generator for the cluster id at the first start, and for scheduling
+    /// tie-breaks.
     pub rng: Rng,
-    /// Bytes of the log from which on it is replaced by a snapshot.
+    /// The log size in bytes above which the log is compacted into a snapshot.
     pub log_bytes: u64,
-    /// The settings of placement.
+    /// The scheduling configuration.
     pub schedule: ScheduleConfig,
-    /// Puts those that are remembered in their place.
+    /// Overrides `schedule` with the persisted settings that were changed at runtime.
     pub restore: Restore,
-    /// Whether the stores are asked which ids and timestamps are in use, before any is handed out.
+    /// Whether to run id and TSO recovery against the stores before allocating ids or timestamps.
     pub learns: bool,
-    /// The way to other members.
+    /// Sends Raft messages to the other members.
     pub carrier: Carrier,
 }
 
 impl Options {
-    /// The usual id of the first member.
+    /// The default id of the first member.
     const MEMBER_ID: u64 = 1;
 
-    /// The usual ones, for a scheduler that is alone and knows that its log is good.
+    /// Returns default options for a standalone scheduler that skips id and TSO recovery.
     pub fn new(api_mode: ApiMode, rng: Rng) -> Options {
         let member =
             Member { id: Options::MEMBER_ID, name: "tinykv".to_owned(), address: String::new() };
@@ -97,18 +103,20 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Who leads, as a member knows it, for those who wait for a change.
+/// A member's view of the scheduler leadership, published to watchers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// Whether it carries out requests.
+    /// Whether this member is the leader and is serving requests.
     pub serves: bool,
-    /// Who leads, as far as is known here.
+    /// The id of the current leader, if known.
     pub leader: Option<u64>,
-    /// Whether it is also known where the leader is. A new member learns that after who leads.
+    /// Whether the leader's address is known. A new member learns the leader's id before its
+    /// address.
     pub is_located: bool,
 }
 
-/// The scheduler of a process. Clones are handles to the same one; when the last is dropped it shuts down.
+/// A cloneable handle to a running scheduler member. The member shuts down when the last handle is
+/// dropped.
 #[derive(Clone, Debug)]
 pub struct SchedulerHandle {
     inner: Arc<Inner>,
@@ -119,7 +127,7 @@ struct Inner {
     cluster_id: ClusterId,
     member_id: u64,
     log_writer: Mutex<Option<JoinHandle<()>>>,
-    /// Locked until the log writer is gone.
+    /// Keeps the data directory locked until the log writer has exited.
     _dir: Arc<Directory>,
 }
 
@@ -130,8 +138,9 @@ struct Directory {
 }
 
 impl Directory {
-    /// Updates `FORMAT` after the state with `api_mode` has become durable. The mode only ever changes from v1 to another one: a
-    /// member that joined after the choice may still be sent a snapshot from before it.
+    /// Updates `FORMAT` after a snapshot with `api_mode` has become durable. It only ever changes
+    /// from v1 to another mode, because a member that joined after the mode was chosen may still
+    /// receive an older snapshot.
     fn follow(&self, api_mode: ApiMode) -> engine::Result<()> {
         let mut data_dir = self.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
         match data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
@@ -141,12 +150,12 @@ impl Directory {
     }
 }
 
-/// What requests and the log writer share.
+/// State shared between requests and the log writer.
 struct Shared {
     clock: Arc<dyn Clock>,
     carrier: Carrier,
     inside: Mutex<Inside>,
-    /// There is something to write, or no more will come.
+    /// Wakes the log writer when there is work to do or the scheduler is shutting down.
     work: Condvar,
     progress: Progress,
     leadership: watch::Sender<Leadership>,
@@ -155,17 +164,17 @@ struct Shared {
 
 struct Inside {
     member: Replicated,
-    /// No more requests are taken.
+    /// Whether shutdown has started. New requests are then rejected.
     closing: bool,
 }
 
 impl SchedulerHandle {
-    /// Starts the scheduler in its own folder `dir`, a new one or one that an earlier start left. One that is alone
-    /// serves when this returns.
+    /// Opens the scheduler in `dir`, creating a new cluster if the directory is empty. A standalone
+    /// scheduler is already serving when this returns.
     ///
     /// # Errors
-    /// `Storage`: the folder is locked, belongs to something else, has a newer format, is damaged; or the machine
-    /// refuses an operation.
+    /// Returns `Storage` if the directory is locked, belongs to something else, has a newer format
+    /// or is corrupt, or if an I/O operation fails.
     pub fn open(
         fs: Arc<dyn Fs>,
         clock: Arc<dyn Clock>,
@@ -175,16 +184,16 @@ impl SchedulerHandle {
         let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
         let (files, mut was_interrupted) = (Arc::clone(&fs), false);
         let (data_dir, past, storage) = if locked.is_new() && Storage::is_begun(&*fs, dir)? {
-            // A creation that was cut short just before its last step, or FORMAT was removed: never begin again over
-            // what may be a cluster's ids and timestamps.
+            // Either creation was interrupted just before writing FORMAT, or FORMAT was deleted.
+            // Never reinitialize here, since the files may hold the id and TSO windows of a live
+            // cluster.
             let (past, storage) = recover(fs, dir, options.log_bytes)?;
             if past.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
                 let (cluster, request) = (past.scheduler.api_mode(), options.api_mode);
                 return Err(Error::ApiModeMismatch { cluster, request });
             }
             if past.group.is_some() {
-                let detail = "has the state of one of several schedulers, and no FORMAT file that says of which: have that member \
-                              removed, then this folder, and join anew";
+                let detail = "contains the state of a scheduler group member but no FORMAT file with its member id: remove that member from the group, delete this directory, and join again";
                 let (path, detail) = (dir.to_owned(), detail.to_owned());
                 return Err(engine::Error::Mismatch { path, detail }.into());
             }
@@ -202,13 +211,20 @@ impl SchedulerHandle {
             let mut data_dir = locked.open(&expected)?;
             let (past, storage) = recover(fs, data_dir.path(), options.log_bytes)?;
             let (identity, state) = (*data_dir.identity(), &past.scheduler);
-            // The process may have stopped after the first store chose the mode and before FORMAT was updated.
+            // The process may have stopped after the first store chose the API mode but before
+            // FORMAT was updated.
             was_interrupted = identity.api_mode == ApiMode::V1 && state.api_mode() != ApiMode::V1;
             let modes_fit = state.api_mode() == identity.api_mode
                 || was_interrupted
                 || state.is_api_mode_open();
             if state.cluster_id() != identity.cluster_id || !modes_fit {
-                let detail = "SNAPSHOT is of another cluster than FORMAT".to_owned();
+                let detail = format!(
+                    "SNAPSHOT (cluster {}, API mode {}) does not match FORMAT (cluster {}, API mode {})",
+                    state.cluster_id(),
+                    state.api_mode(),
+                    identity.cluster_id,
+                    identity.api_mode
+                );
                 return Err(engine::Error::Corrupt { path: dir.to_owned(), detail }.into());
             }
             if was_interrupted {
@@ -235,7 +251,7 @@ impl SchedulerHandle {
         let log_writer =
             task::spawn("scheduler-log", move || log_writer::run(&for_writer, storage, &written));
         let log_writer = log_writer.map_err(|error| engine::Error::Io {
-            operation: "start of a thread",
+            operation: "thread spawn",
             path: dir.to_owned(),
             source: Arc::new(error),
         })?;
@@ -244,41 +260,42 @@ impl SchedulerHandle {
         Ok(SchedulerHandle { inner: Arc::new(inner) })
     }
 
-    /// The id of the cluster. Never changes, never 0.
+    /// Returns the cluster id. It never changes and is never 0.
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.cluster_id
     }
 
-    /// Which commands the cluster takes, as far as this member knows. Never changes once the cluster has a store.
+    /// Returns the cluster's API mode as known to this member. It never changes after bootstrap.
     pub fn api_mode(&self) -> ApiMode {
         *self.inner.shared.api_mode.borrow()
     }
 
-    /// The API mode, now and when the first store chooses another one ([`Scheduler::choose_api_mode`]).
+    /// Subscribes to the API mode, which may change when the first store chooses one
+    /// ([`Scheduler::choose_api_mode`]).
     pub fn api_modes(&self) -> watch::Receiver<ApiMode> {
         self.inner.shared.api_mode.subscribe()
     }
 
-    /// The id of this member. Never changes.
+    /// Returns this member's id. It never changes.
     pub fn member_id(&self) -> u64 {
         self.inner.member_id
     }
 
-    /// What this member is, now and whenever that changes.
+    /// Subscribes to this member's view of the leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.shared.leadership.subscribe()
     }
 
-    /// Refuses what only the leader does.
+    /// Checks that this member is the serving leader.
     ///
     /// # Errors
-    /// `NotLeader`, `Panicked`.
+    /// Returns `NotLeader` if it is not, and `Panicked` if an earlier request panicked.
     pub fn check_leads(&self) -> Result<()> {
         self.look(|member| if member.serves() { Ok(()) } else { Err(member.not_leader()) })?
     }
 
-    /// Is ready once this member does not lead, with the refusal of one who does not. Does not keep the scheduler
-    /// alive.
+    /// Returns a future that resolves to `NotLeader` once this member is not the serving leader.
+    /// The future does not keep the scheduler alive.
     pub fn deposed(&self) -> impl Future<Output = Error> + Send + use<> {
         let mut leadership = self.leadership();
         async move {
@@ -287,23 +304,25 @@ impl SchedulerHandle {
         }
     }
 
-    /// Looks at the member without asking the group: what it knows may be old.
+    /// Reads this member's local state without confirming leadership. The state may be stale.
     ///
     /// # Errors
-    /// `Panicked`.
+    /// Returns `Panicked` if an earlier request panicked.
     pub fn look<T>(&self, look: impl FnOnce(&Replicated) -> T) -> Result<T> {
         Ok(look(&self.inner.shared.lock()?.member))
     }
 
-    /// Takes a message of another member.
+    /// Handles a Raft message from another member.
     pub fn receive(&self, message: raft::Message) {
         self.inner.shared.input(|member, now| member.step(message, now));
     }
 
-    /// Has another member lead ([`Replicated::transfer_leader`]). That is begun when this returns.
+    /// Starts a leader transfer without waiting for it to complete (see
+    /// [`Replicated::transfer_leader`]).
     ///
     /// # Errors
-    /// `NotLeader`, `Invalid`, `ShutDown`.
+    /// Returns the same errors as [`Replicated::transfer_leader`], and `ShutDown` if the scheduler
+    /// has stopped.
     pub fn transfer_leader(&self, to: Option<u64>) -> Result<()> {
         let mut begun = Err(Error::ShutDown);
         self.inner.shared.input(|member, now| {
@@ -313,7 +332,8 @@ impl SchedulerHandle {
         begun
     }
 
-    /// A member says where it is. Of one that is known the group remembers it.
+    /// Records a new address reported by a member. Does nothing unless this member is the leader
+    /// and the other one is in the group.
     pub fn hear_of_address(&self, member_id: u64, address: &str) {
         self.inner.shared.input(|member, _| {
             let known = member.state().members().get(&member_id).cloned();
@@ -326,24 +346,26 @@ impl SchedulerHandle {
         });
     }
 
-    /// A message to this member could not be sent.
+    /// Reports that a message to the given member could not be sent.
     pub fn unreachable(&self, member_id: u64) {
         self.inner.shared.input(|member, now| member.unreachable(member_id, now));
     }
 
-    /// A state was sent to this member; says whether it has arrived.
+    /// Reports whether a snapshot was delivered to the given member.
     pub fn state_sent(&self, member_id: u64, has_arrived: bool) {
         self.inner.shared.input(|member, now| member.state_sent(member_id, has_arrived, now));
     }
 
-    /// Makes a request: calls a method of [`Scheduler`], waits until its answer may be seen, returns it.
+    /// Runs a request against the [`Scheduler`] and returns its response once it is safe to send.
     ///
-    /// The call happens when the future is first polled; if the answer rests on durable records, which is the rule,
-    /// the future is ready there and then. Dropping it later does not undo the call.
+    /// The call is made when the future is first polled. If the response depends only on durable
+    /// records, as it usually does, the future completes immediately. Dropping the future
+    /// afterwards does not undo the call.
     ///
     /// # Errors
-    /// Those of the call; `NotLeader`: another member has to be asked, also if this one was deposed before the answer
-    /// may be seen; `Busy` while the disk is too slow; `Poisoned`, `Panicked` or `ShutDown` once it has stopped.
+    /// Returns any error from the call. Returns `NotLeader` if this member is not the leader or is
+    /// deposed while the response is waiting, and `Busy` if too many writes are waiting for the
+    /// disk. Returns `Poisoned`, `Panicked` or `ShutDown` once the scheduler has stopped.
     pub async fn run<T>(
         &self,
         call: impl FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
@@ -351,11 +373,12 @@ impl SchedulerHandle {
         self.submit(call).await
     }
 
-    /// [`run`](SchedulerHandle::run) for whoever makes many requests in a row: the call happens now, in the order of
-    /// the submissions, and what is returned waits until the answer may be seen. One sync then serves all of them.
+    /// Like [`run`](SchedulerHandle::run), but makes the call immediately, so that requests are
+    /// applied in submission order. The returned future waits until the response is safe to send.
+    /// Pipelined requests can thus share one fsync.
     ///
     /// # Errors
-    /// As `run`, when it is waited for.
+    /// The future returns the same errors as `run`.
     pub fn submit<T, F>(&self, call: F) -> impl Future<Output = Result<T>> + use<T, F>
     where
         F: FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
@@ -368,10 +391,10 @@ impl SchedulerHandle {
         }
     }
 
-    /// [`run`](SchedulerHandle::run) for threads. Must not be called by a task of a runtime.
+    /// A blocking version of [`run`](SchedulerHandle::run). Must not be called from an async task.
     ///
     /// # Errors
-    /// As `run`.
+    /// Returns the same errors as `run`.
     pub fn run_blocking<T>(
         &self,
         call: impl FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
@@ -381,10 +404,10 @@ impl SchedulerHandle {
         answer
     }
 
-    /// Changes the group: calls a method of [`Replicated`], and waits until what it has done is committed.
+    /// Runs a membership change against [`Replicated`] and waits until it is committed.
     ///
     /// # Errors
-    /// As `run`.
+    /// Returns the same errors as `run`.
     pub async fn change<T>(
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<Answer<T>>,
@@ -398,11 +421,11 @@ impl SchedulerHandle {
         answer
     }
 
-    /// [`run`](SchedulerHandle::run) for calls that hand out ids or timestamps: as long as the scheduler learns which are in
-    /// use ([`Scheduler::learn_from_stores`]) they wait, and are made again.
+    /// Like [`run`](SchedulerHandle::run), for calls that allocate ids or timestamps. During id and
+    /// TSO recovery ([`Scheduler::start_id_tso_recovery`]), it waits and retries the call.
     ///
     /// # Errors
-    /// As `run`, but never `Learning`.
+    /// Returns the same errors as `run`, except `Recovering`.
     pub async fn run_learned<T>(
         &self,
         mut call: impl FnMut(&mut Scheduler, Now) -> Result<Answer<T>>,
@@ -417,26 +440,28 @@ impl SchedulerHandle {
         }
     }
 
-    /// [`Scheduler::tso`].
+    /// Allocates `count` timestamps and returns the last one (see [`Scheduler::tso`]).
     ///
     /// # Errors
-    /// As `run_learned` and [`Scheduler::tso`].
+    /// Returns the same errors as `run_after_recovery` and [`Scheduler::tso`].
     pub async fn tso(&self, count: u32) -> Result<TimeStamp> {
         self.run_learned(|scheduler, now| scheduler.tso(now, count)).await
     }
 
-    /// [`Scheduler::take_orders`]: waits until they may be seen.
+    /// Takes the operator steps to push to region leaders, waiting until they are safe to send (see
+    /// [`Scheduler::take_dispatched_steps`]).
     ///
     /// # Errors
-    /// As `run`.
+    /// Returns the same errors as `run`.
     pub async fn take_orders(&self) -> Result<Vec<Order>> {
         self.run(|scheduler, _| Ok(scheduler.take_orders())).await
     }
 
-    /// Lets time pass ([`Replicated::tick`]). Whoever owns the process calls this every
-    /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL), from a timer that it has anyway; it returns at
-    /// once. Without it there is no placement, and some requests for timestamps wait for a sync. Returns what the scheduler
-    /// has learned from its stores, for the owner to log.
+    /// Runs periodic work without waiting for I/O (see [`Replicated::tick`]). The caller must call
+    /// this every [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL). Without ticks there
+    /// is no scheduling, and some TSO requests have to wait for an fsync.
+    ///
+    /// Returns any new outcome of id and TSO recovery, for the caller to log.
     pub fn tick(&self) -> Option<Lesson> {
         let mut lesson = None;
         self.inner.shared.input(|member, now| {
@@ -446,17 +471,18 @@ impl SchedulerHandle {
         lesson
     }
 
-    /// Is ready once the scheduler has stopped: with the failure, or `ShutDown`. Does not keep it alive.
+    /// Returns a future that resolves once the scheduler has stopped, to either the fatal error or
+    /// `ShutDown`. The future does not keep the scheduler alive.
     pub fn stopped(&self) -> impl Future<Output = Error> + Send + use<> {
         let shared = Arc::clone(&self.inner.shared);
         async move { shared.progress.stopped().await }
     }
 
-    /// Takes no more requests, writes and syncs what was recorded, and returns when that is done and the thread is
-    /// gone. Blocks. The folder stays locked until the last handle is dropped.
+    /// Stops accepting requests, writes and fsyncs all pending records, and blocks until the log
+    /// writer has exited. The data directory stays locked until the last handle is dropped.
     ///
     /// # Errors
-    /// The failure by which it had stopped before.
+    /// Returns the fatal error if the scheduler had already failed.
     pub fn shutdown(&self) -> Result<()> {
         self.inner.close();
         match self.inner.shared.progress.check() {
@@ -509,23 +535,23 @@ impl Shared {
         Now { monotonic: self.clock.monotonic(), wall_ms: self.clock.wall_ms() }
     }
 
-    /// Makes a call; returns its answer and what to wait for before anybody may see it.
+    /// Makes a call. Returns its result and the commit to wait for before the result is sent.
     fn answer<T>(
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<(Result<T>, LogPosition)>,
     ) -> Result<(Result<T>, Wait)> {
         let (mut call, mut answer) = (Some(call), None);
         let wait = self.step(&mut |member, now| {
-            let call = call.take().expect("a step is one call");
+            let call = call.take().expect("the closure should be called only once");
             let (found, after) = call(member, now)?;
             answer = Some(found);
             Ok(after)
         })?;
-        Ok((answer.expect("a call that was made has an answer"), wait))
+        Ok((answer.expect("a successful call should have stored its result"), wait))
     }
 
-    /// Makes a call that puts its answer somewhere, and returns what to wait for before anybody may see that. Compiled once:
-    /// there are as many kinds of calls as requests.
+    /// The non-generic part of `execute`, so that it is compiled once instead of once per request
+    /// type. `call` stores its own result and returns the log position to wait for.
     fn step(
         &self,
         call: &mut dyn FnMut(&mut Replicated, Now) -> Result<LogPosition>,
@@ -536,18 +562,21 @@ impl Shared {
             return Err(Error::ShutDown);
         }
         let called = call(&mut inside.member, self.now()).and_then(|after| {
-            // The clock is read again: this process may have stood still meanwhile.
+            // Read the clock again for the lease check, since the process may have been paused
+            // during the call.
             match inside.member.may_answer(after, self.clock.monotonic()) {
                 true => Ok(self.progress.wait_for(after)),
                 false => Err(inside.member.not_leader()),
             }
         });
-        // Also after a refusal: a change of members may have been prepared.
+        // Flush even on error, because a rejected membership change may have queued preparatory
+        // work.
         self.let_go(inside);
         called
     }
 
-    /// Gives the member something that nobody waits for. One that has stopped takes nothing.
+    /// Feeds the core an input that has no response. Any error stops the scheduler. Does nothing if
+    /// it has already stopped.
     fn input(&self, input: impl FnOnce(&mut Replicated, Now) -> Result<()>) {
         let Ok(mut inside) = self.lock() else { return };
         if self.progress.check().is_err() || inside.closing {
@@ -559,7 +588,8 @@ impl Shared {
         }
     }
 
-    /// Waits for a point of the log. Whoever leads gets there.
+    /// Returns a `Wait` for the log to be committed up to `position`, or `NotLeader` if this member
+    /// is not serving.
     fn wait_for(&self, position: LogPosition) -> Result<Wait> {
         let inside = self.lock()?;
         match inside.member.serves() {
@@ -568,7 +598,8 @@ impl Shared {
         }
     }
 
-    /// Looks at what has come of an input, and lets others in.
+    /// Processes the core's output after an input, releases the mutex, and wakes the requests whose
+    /// records have committed.
     fn let_go(&self, mut inside: MutexGuard<'_, Inside>) {
         let member = &mut inside.member;
         let messages = member.take_messages();
@@ -576,12 +607,13 @@ impl Shared {
             (self.carrier)(messages);
         }
         if member.is_over() {
-            // What they wait for may be committed or not. Under the mutex: nobody waits yet for what comes after.
+            // The waiting requests may or may not commit, so fail them all. Do so under the mutex,
+            // before any request can start waiting on the reloaded state.
             self.progress.fail(&member.not_leader());
         }
         let (serves, leader, members) =
             (member.serves(), member.leader(), member.state().members());
-        // A member that has always been alone needs no list.
+        // A member that has always been standalone has no member list.
         let is_located = match members.is_empty() {
             true => serves,
             false => leader.is_some_and(|leader| members.contains_key(&leader)),
@@ -598,7 +630,8 @@ impl Shared {
         self.progress.advance(committed);
     }
 
-    /// Fails for good once a call has panicked while it held the mutex: the state is in nobody knows which shape.
+    /// Locks the core. Once a call has panicked while holding the mutex, the state may be
+    /// inconsistent, so this stops the scheduler and always fails.
     fn lock(&self) -> Result<MutexGuard<'_, Inside>> {
         self.inside.lock().map_err(|_| {
             self.progress.stop(&Error::Panicked);
@@ -619,21 +652,22 @@ impl fmt::Debug for Inner {
     }
 }
 
-/// What an earlier start left in its folder.
+/// Opens the log in `dir` and recovers the persisted state.
 fn recover(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<(Past, Storage)> {
     past(dir, Storage::open(fs, dir, log_bytes)?)
 }
 
-/// The state and the log that were found in `dir`.
+/// Rebuilds the scheduler state from the records recovered from `dir`.
 fn past(dir: &Path, found: Recovered) -> Result<(Past, Storage)> {
     let corrupt =
-        |detail: &str| engine::Error::Corrupt { path: dir.to_owned(), detail: detail.to_owned() };
+        |detail: String| engine::Error::Corrupt { path: dir.to_owned(), detail };
     let Recovered { storage, records, position, group, .. } = found;
     let scheduler = Scheduler::recover(records, position).map_err(corrupt)?;
     Ok((Past { scheduler, group }, storage))
 }
 
-/// Seconds since 1970 and 32 random bits, as PD has it: unique without asking anybody, and never 0.
+/// Generates a cluster id as PD does, from the Unix time in seconds and 32 random bits. It is
+/// unique without coordination and never 0.
 fn draw_cluster_id(clock: &dyn Clock, rng: &mut Rng) -> ClusterId {
     let seconds = clock.wall().as_secs() & u64::from(u32::MAX);
     ClusterId((seconds << 32 | rng.range(0..=u64::from(u32::MAX))).max(1))

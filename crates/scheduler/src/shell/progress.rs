@@ -1,7 +1,9 @@
-//! How far the log is durable (with several members: committed), and who waits for it.
+//! Tracks the durable log position and the requests that wait for it. With several members,
+//! "durable" means committed.
 //!
-//! On the path of every request: whether a point is durable costs one atomic load. Only those whose point is not take
-//! the lock and wait, and a sync wakes exactly those whose point it reached.
+//! This is on the path of every request, so checking a position costs a single atomic load. Only
+//! requests whose position is not yet durable take the lock and wait. Each fsync wakes exactly the
+//! requests that it covers.
 
 use std::{
     collections::BTreeMap,
@@ -15,21 +17,22 @@ use tokio::sync::{oneshot, watch};
 
 use crate::{Error, LogPosition, Result};
 
-/// How far the log is durable.
+/// The durable log position and its waiters.
 #[derive(Debug)]
 pub(super) struct Progress {
     durable: AtomicU64,
-    /// Those who wait, by their point. Bounded by the requests that a server admits.
+    /// The waiting requests, keyed by log position. Bounded by the server's request admission
+    /// limit.
     waiting: Mutex<BTreeMap<LogPosition, Vec<oneshot::Sender<Result<()>>>>>,
     stopped: watch::Sender<Option<Error>>,
 }
 
-/// What a request has to do before it may answer.
+/// A request's wait for its log position to become durable.
 #[derive(Debug)]
 pub(super) enum Wait {
-    /// Nothing.
+    /// The position is already durable.
     Over,
-    /// Wait for this.
+    /// The receiver resolves when the position is durable or the wait fails.
     For(oneshot::Receiver<Result<()>>),
 }
 
@@ -42,26 +45,26 @@ impl Progress {
         }
     }
 
-    /// Waits until the log is durable up to `position`.
+    /// Returns a `Wait` that completes once the log is durable up to `position`.
     pub(super) fn wait_for(&self, position: LogPosition) -> Wait {
         if self.is_durable(position) {
             return Wait::Over;
         }
         let (sender, receiver) = oneshot::channel();
         let mut waiting = self.waiting();
-        // Checked again under the lock that `advance` and `stop` take, so that neither passes unseen.
+        // Check again under the lock that `advance` and `stop` take, to avoid a lost wakeup.
         if self.is_durable(position) {
             return Wait::Over;
         }
         match self.check() {
             Ok(()) => waiting.entry(position).or_default().push(sender),
-            // The receiver takes it; if it is gone nobody wants to know.
+            // The receiver is still held here, so the send cannot fail.
             Err(error) => drop(sender.send(Err(error))),
         }
         Wait::For(receiver)
     }
 
-    /// Everything up to `position` is durable.
+    /// Marks the log as durable up to `position` and wakes the requests that were waiting for it.
     pub(super) fn advance(&self, position: LogPosition) {
         if self.is_durable(position) {
             return;
@@ -72,12 +75,12 @@ impl Progress {
         let reached = std::mem::replace(&mut *waiting, later);
         drop(waiting);
         for sender in reached.into_values().flatten() {
-            // Who has gone does not want to know.
+            // The send fails only if the request was cancelled.
             let _ = sender.send(Ok(()));
         }
     }
 
-    /// Those who wait now do not get their answers.
+    /// Fails all currently waiting requests with `cause`.
     pub(super) fn fail(&self, cause: &Error) {
         let all = std::mem::take(&mut *self.waiting());
         for sender in all.into_values().flatten() {
@@ -85,7 +88,8 @@ impl Progress {
         }
     }
 
-    /// Nothing more becomes durable. The first cause stays.
+    /// Fails all current and future waiters, since nothing more will become durable. Only the first
+    /// cause is kept.
     pub(super) fn stop(&self, cause: &Error) {
         let mut waiting = self.waiting();
         self.stopped.send_if_modified(|stopped| {
@@ -100,7 +104,7 @@ impl Progress {
         }
     }
 
-    /// The cause, if it was stopped.
+    /// Returns the cause as an error if the scheduler has stopped.
     pub(super) fn check(&self) -> Result<()> {
         match &*self.stopped.borrow() {
             Some(cause) => Err(cause.clone()),
@@ -108,7 +112,7 @@ impl Progress {
         }
     }
 
-    /// Returns the cause once it is stopped.
+    /// Waits until the scheduler has stopped and returns the cause.
     pub(super) async fn stopped(&self) -> Error {
         let mut stopped = self.stopped.subscribe();
         let cause = stopped.wait_for(Option::is_some).await;

@@ -1,6 +1,7 @@
-//! Tests of the shell: who waits for a sync and who does not, what happens when one fails or hangs, start and stop.
+//! Shell tests, covering which requests wait for an fsync, failed and stalled fsyncs, startup and
+//! shutdown.
 //!
-//! Syncs are held by a gate of the simulated disk, so nothing here depends on how fast anything is.
+//! The simulated disk blocks fsyncs explicitly, so the tests do not depend on timing.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -28,8 +29,8 @@ impl World {
         World { fs: SimFs::new(), clock: Arc::new(SimClock::new(START)) }
     }
 
-    /// Syncs hang until the result is dropped. A test that fails meanwhile drops it before it drops the scheduler,
-    /// which would wait for them.
+    /// Blocks fsyncs until the returned guard is dropped. If a test fails, the guard is dropped
+    /// before the scheduler, whose shutdown would otherwise hang.
     fn hold_syncs(&self) -> Gate<'_> {
         self.fs.hold_syncs();
         Gate(&self.fs)
@@ -107,11 +108,11 @@ fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// What a request answers that has nothing to wait for.
+/// Polls a future once and returns its output. Panics if it is not ready.
 fn at_once<T>(future: impl Future<Output = T>) -> T {
     match poll(pin!(future)) {
         Poll::Ready(value) => value,
-        Poll::Pending => panic!("it waits"),
+        Poll::Pending => panic!("the request should complete without waiting"),
     }
 }
 
@@ -124,12 +125,12 @@ fn an_answer_waits_for_the_sync_of_what_it_rests_on() {
     assert!(poll(put.as_mut()).is_pending());
     world.fs.wait_for_held_sync();
     let mut read = pin!(handle.run(|s, _| s.get_store(StoreId(5))));
-    assert!(poll(read.as_mut()).is_pending(), "nobody may see a store that a crash can take back");
+    assert!(poll(read.as_mut()).is_pending(), "a store must not be visible before it is durable");
     let refused = pin!(handle.run(|s, _| s.get_store(StoreId(6))));
-    assert!(poll(refused).is_pending(), "a refusal rests on everything before it");
+    assert!(poll(refused).is_pending(), "an error should wait for all earlier records");
 
     let region = at_once(handle.run(|s, _| s.get_region(b"k"))).unwrap().unwrap();
-    assert_eq!(region.region.id, RegionId(2), "regions do not wait");
+    assert_eq!(region.region.id, RegionId(2), "region queries should not wait for the fsync");
     at_once(handle.run(|s, _| Ok(s.is_bootstrapped()))).unwrap();
 
     drop(gate);
@@ -156,7 +157,7 @@ fn timestamps_and_ids_wait_for_their_window_alone() {
 
     world.clock.advance(Duration::from_secs(4));
     let mut beyond = pin!(handle.tso(1));
-    assert!(poll(beyond.as_mut()).is_pending(), "its window is not durable");
+    assert!(poll(beyond.as_mut()).is_pending(), "a timestamp should wait until its window is durable");
     drop(gate);
     assert!(last < block_on(beyond).unwrap());
 }
@@ -186,7 +187,7 @@ fn ticks_keep_the_window_ahead_so_that_nobody_waits() {
     for _ in 0..200 {
         world.clock.advance(Duration::from_millis(50));
         handle.tick();
-        // Whatever the tick recorded is durable once this is.
+        // Once this write is durable, so is everything that the tick recorded.
         let config = ClusterConfig { max_peer_count: 1 + world.fs.syncs() as u32 };
         block_on(handle.run(|s, _| s.put_cluster_config(config))).unwrap();
         let gate = world.hold_syncs();
@@ -208,10 +209,11 @@ fn an_idle_scheduler_writes_nothing() {
         world.clock.advance(Duration::from_secs(1));
         handle.tick();
     }
-    assert_eq!(put_and_count(&world, &handle, 3), before + 1, "only this request");
+    assert_eq!(put_and_count(&world, &handle, 3), before + 1, "only this request should have caused an fsync");
 }
 
-/// A request that is durable once this returns, and with it everything before.
+/// Performs a write, waits until it and all earlier records are durable, and returns the total
+/// fsync count.
 fn put_and_count(world: &World, handle: &SchedulerHandle, max_peer_count: u32) -> u64 {
     block_on(handle.run(|s, _| s.put_cluster_config(ClusterConfig { max_peer_count }))).unwrap();
     world.fs.syncs()
@@ -228,14 +230,14 @@ fn a_failed_sync_stops_everything_for_good() {
     assert!(failed.to_string().contains("sync failed for /data/scheduler/LOG-1"), "{failed}");
     assert!(matches!(block_on(stopped), Error::Poisoned { .. }));
     let reads = at_once(handle.run(|s, _| s.get_region(b"")));
-    assert!(matches!(reads, Err(Error::Poisoned { .. })), "not even reads");
+    assert!(matches!(reads, Err(Error::Poisoned { .. })), "reads should fail too");
     assert!(matches!(at_once(handle.tso(1)), Err(Error::Poisoned { .. })));
     assert!(matches!(handle.shutdown(), Err(Error::Poisoned { .. })));
     drop(handle);
 
     let again = world.open();
     let stores = block_on(again.run(|s, _| s.all_stores(StoreFilter::All))).unwrap();
-    assert_eq!(stores[0].store.id, StoreId(1), "a restart clears it");
+    assert_eq!(stores[0].store.id, StoreId(1), "a restart should clear the error");
 }
 
 #[test]
@@ -337,7 +339,8 @@ fn a_chosen_api_mode_reaches_snapshot_and_format_even_after_an_interruption() {
         assert_eq!(handle.run_blocking(|s, _| Ok(s.choose_api_mode(wanted))).unwrap(), ApiMode::V2);
     }
     drop(handle);
-    // Older binaries can open this directory: it has no record that they do not know.
+    // Older binaries must be able to open this directory, so it must not contain the
+    // `ApiModeChosen` record.
     let found =
         Storage::open(Arc::new(world.fs.clone()), dir, SCHEDULER_LOG_BYTES).unwrap().records;
     assert!(matches!(found[0], Record::Created { api_mode: ApiMode::V2, .. }), "{found:?}");
@@ -366,7 +369,7 @@ fn a_folder_that_lost_its_format_keeps_its_cluster() {
 
     let other = world.open_with(Options::new(ApiMode::V2, Rng::new(9))).unwrap_err();
     assert!(matches!(other, Error::ApiModeMismatch { .. }), "{other}");
-    assert!(world.fs.read(format).unwrap().is_none(), "it was left as it was");
+    assert!(world.fs.read(format).unwrap().is_none(), "a failed open should not recreate FORMAT");
 
     let handle = world.open_with(Options::new(ApiMode::V1, Rng::new(9))).unwrap();
     assert_eq!(handle.cluster_id(), cluster_id);
@@ -441,7 +444,7 @@ fn a_slow_disk_makes_requests_fail_before_memory_is_full() {
     assert!(matches!(refused, Error::Busy { .. }), "{refused}");
     assert_eq!(refused.class(), types::ErrorClass::BackOff);
     drop(gate);
-    // Once the disk has caught up requests are taken again.
+    // Requests are accepted again once the disk has caught up.
     while matches!(block_on(put_store(&handle, 6)), Err(Error::Busy { .. })) {
         thread::yield_now();
     }
@@ -465,7 +468,7 @@ fn orders_wait_until_the_ids_in_them_are_durable() {
     let gate = world.hold_syncs();
     handle.tick();
     let mut orders = pin!(handle.take_orders());
-    assert!(poll(orders.as_mut()).is_pending(), "a crash may take the id back");
+    assert!(poll(orders.as_mut()).is_pending(), "a step should wait until its peer id is durable");
     drop(gate);
     let orders = block_on(orders).unwrap();
     assert_eq!(orders.len(), 1);
@@ -481,7 +484,7 @@ fn after_a_bug_nothing_is_written_and_nothing_answered() {
     let panicked = catch_unwind(AssertUnwindSafe(|| {
         handle.run_blocking::<()>(|s, _| {
             let _ = s.put_store(store(5));
-            panic!("a bug")
+            panic!("injected panic")
         })
     }));
     assert!(panicked.is_err());

@@ -1,5 +1,5 @@
-//! The bytes of `SNAPSHOT` and `LOG-n`, in the two forms that docs/formats.md describes: that of a member that has
-//! always been alone, and that of a member of a group.
+//! Encodes and decodes `SNAPSHOT` and `LOG-n`, in the standalone and group formats described in
+//! docs/formats.md.
 
 use std::path::Path;
 
@@ -13,16 +13,17 @@ use types::{
 use super::{Batch, Write};
 use crate::{LogPosition, Record};
 
-/// The form of a member's files, which is the version of all records in them.
+/// The format of a member's files. The discriminant is the version byte of every checksummed frame
+/// in them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// Whatever is there is committed.
+    /// A log of record batches, all of which are committed.
     Alone = 1,
-    /// A Raft log.
+    /// A Raft log, which may contain uncommitted entries.
     Group = 2,
 }
 
-/// The first byte of a payload.
+/// Payload types, stored in the first byte of a payload.
 mod kind {
     pub(super) const SNAPSHOT: u8 = 1;
     pub(super) const LOG_HEADER: u8 = 2;
@@ -37,7 +38,7 @@ impl Form {
         out
     }
 
-    /// The kind of what is appended to a log.
+    /// Returns the payload type that is appended to a log in this format.
     fn appended(self) -> u8 {
         match self {
             Form::Alone => kind::BATCH,
@@ -46,13 +47,13 @@ impl Form {
     }
 }
 
-/// What `SNAPSHOT` holds.
+/// The decoded contents of the `SNAPSHOT` file.
 pub(super) struct Snapshot {
-    /// Which log follows it.
+    /// The sequence number of the log file that follows the snapshot.
     pub(super) sequence: u64,
     pub(super) records: Vec<Record>,
     pub(super) position: LogPosition,
-    /// Where it stands in the log of a group.
+    /// The snapshot's Raft metadata, if the member is in a group.
     pub(super) meta: Option<SnapshotMeta>,
 }
 
@@ -72,13 +73,13 @@ pub(super) fn encode_batch(batch: Batch) -> Vec<u8> {
     Form::Alone.record(&payload)
 }
 
-/// `before`: how many writes lie in the log before this one.
+/// Encodes a group member's write. `before` is the number of writes that precede it in the log.
 pub(super) fn encode_write(before: u64, write: &Write) -> Vec<u8> {
     let Write { hard_state: HardState { term, vote, commit }, entries } = write;
     let mut payload = Writer::new();
     payload.u8(kind::WRITE).u64(before).u64(*term).u64(*vote).u64(*commit);
     payload.u64(entries.first().map_or(0, |entry| entry.index));
-    payload.u32(u32::try_from(entries.len()).expect("entries under way fit into memory"));
+    payload.u32(u32::try_from(entries.len()).expect("entry count should fit in a u32"));
     for entry in entries {
         let kind = match entry.kind {
             EntryKind::Normal => 0,
@@ -104,14 +105,14 @@ pub(super) fn encode_snapshot(
     if meta.is_some() { Form::Group } else { Form::Alone }.record(&payload.finish())
 }
 
-/// A state as it travels from one member to another.
+/// Encodes a snapshot for sending to another member.
 pub(crate) fn encode_state(records: &[Record], position: LogPosition) -> Bytes {
     let mut out = Writer::new();
     put_state(out.u8(1), records, position);
     out.finish().into()
 }
 
-/// Reads what [`encode_state`] has written.
+/// Decodes a snapshot encoded by [`encode_state`].
 pub(crate) fn decode_state(bytes: &[u8]) -> Result<(Vec<Record>, LogPosition), DecodeError> {
     let mut bytes = Reader::new(bytes);
     match bytes.u8()? {
@@ -123,7 +124,7 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<(Vec<Record>, LogPosition), D
     Ok(state)
 }
 
-/// The facts that an entry, or a batch, carries.
+/// Decodes the records in a Raft entry or batch.
 pub(crate) fn decode_facts(data: &[u8]) -> Result<Vec<Record>, DecodeError> {
     let mut data = Reader::new(data);
     let count = data.u32()?;
@@ -140,11 +141,11 @@ pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
         found => return Err(DecodeError::Newer { found: found.into(), known: 2 }),
     };
     if read < bytes.len() {
-        return Err(DecodeError::Invalid("end of the snapshot: bytes are left over"));
+        return Err(DecodeError::Invalid("snapshot length (trailing bytes)"));
     }
     let mut payload = Reader::new(payload);
     if payload.u8()? != kind::SNAPSHOT {
-        return Err(DecodeError::Invalid("kind of payload"));
+        return Err(DecodeError::Invalid("payload type"));
     }
     let sequence = payload.u64()?;
     let meta = match form {
@@ -169,7 +170,7 @@ fn get_state(bytes: &mut Reader<'_>) -> Result<(Vec<Record>, LogPosition), Decod
     Ok((records, position))
 }
 
-/// Appends a fact; returns how many bytes it has.
+/// Appends a length-prefixed record and returns its size without the prefix.
 pub(super) fn put_record(out: &mut Writer, record: &Record) -> usize {
     let mut bytes = Writer::new();
     record.encode_into(&mut bytes);
@@ -185,27 +186,28 @@ fn get_record(payload: &mut Reader<'_>) -> Result<Record, DecodeError> {
     Ok(record)
 }
 
-/// What a log holds.
+/// The result of replaying a log file.
 pub(super) struct Replayed {
-    /// Where the last thing that was appended begins, or the header if there is none.
+    /// The offset of the last intact batch or write, or of the header if there is none.
     pub(super) last: u64,
-    /// Where that ends.
+    /// The length of the intact part of the log in bytes.
     pub(super) len: u64,
-    /// The end of the log of a member that is alone; that of the snapshot otherwise.
+    /// The end of the log for a standalone member, or the snapshot's position for a group member.
     pub(super) position: LogPosition,
-    /// How many writes it has.
+    /// The number of writes in a group member's log.
     pub(super) writes: u64,
     pub(super) hard_state: HardState,
-    /// Those behind the snapshot, without gaps.
+    /// The contiguous Raft entries that follow the snapshot.
     pub(super) entries: Vec<Entry>,
 }
 
-/// Reads a log. The facts of a member that is alone go to those of its snapshot.
+/// Replays a log file, stopping at a torn tail. For a standalone member, its records are appended
+/// to `snapshot.records`.
 pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Result<Replayed> {
     let form = snapshot.form();
     let header = encode_log_header(form, snapshot.sequence, snapshot.position);
     if !bytes.starts_with(&header) {
-        return Err(corrupt(path, 0, "it does not begin as the log that SNAPSHOT names"));
+        return Err(corrupt(path, 0, "the log header does not match SNAPSHOT"));
     }
     let mut replayed = Replayed {
         last: 0,
@@ -226,7 +228,7 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
             let Some(distance) = find_later(rest, form, before) else { break };
             let next = offset + distance;
             let detail =
-                format!("{error}; the log goes on at offset {next}, so this is no torn end");
+                format!("{error}; intact data follows at offset {next}, so this is not a torn write");
             return Err(corrupt(path, offset, &detail));
         }
         let read = replayed.take(rest, before, snapshot);
@@ -237,7 +239,7 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
 }
 
 impl Replayed {
-    /// Reads what was appended at the front of `bytes`: how many bytes it took.
+    /// Replays the batch or write at the start of `bytes` and returns its size in bytes.
     fn take(
         &mut self,
         bytes: &[u8],
@@ -251,10 +253,10 @@ impl Replayed {
             return Err(DecodeError::Newer { found: version.into(), known: known.into() });
         }
         if payload.u8()? != form.appended() {
-            return Err(DecodeError::Invalid("kind of payload"));
+            return Err(DecodeError::Invalid("payload type"));
         }
         if payload.u64()? != before {
-            return Err(DecodeError::Invalid("batch: it does not follow the one before"));
+            return Err(DecodeError::Invalid("batch position (not contiguous with the previous batch)"));
         }
         match &snapshot.meta {
             None => {
@@ -278,7 +280,7 @@ impl Replayed {
         if 0 < count {
             let next = self.entries.last().map_or(base, |last| last.index) + 1;
             if first <= base || next < first || NUMBER_MAX < first {
-                return Err(DecodeError::Invalid("index: it does not follow the one before"));
+                return Err(DecodeError::Invalid("entry index (not contiguous with the previous entry)"));
             }
             self.entries.truncate((first - base - 1) as usize);
         }
@@ -295,10 +297,11 @@ impl Replayed {
     }
 }
 
-/// Where something whole begins that was appended later than what is damaged.
+/// Searches for an intact batch or write that was appended after the corrupt one, and returns its
+/// offset in `bytes`.
 fn find_later(bytes: &[u8], form: Form, before: u64) -> Option<usize> {
     (1..bytes.len()).find(|&distance| {
-        // Cheap checks first: almost no place gets as far as the checksum.
+        // Run the cheap checks first, so that the checksum is computed for very few offsets.
         let candidate = &bytes[distance..];
         let mut front = Reader::new(candidate);
         let is_later = || -> Result<bool, DecodeError> {

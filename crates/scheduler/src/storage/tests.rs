@@ -1,6 +1,8 @@
-//! Tests of log and snapshot: bytes, torn ends, damage, the switch from one log to the next, failures.
+//! Log and snapshot tests, covering the encoding, torn writes, corruption, log rotation and I/O
+//! errors.
 //!
-//! `tests/it/crash.rs` crashes the whole of core and storage many thousand times; here each rule has its own test.
+//! Each rule has its own test here. `tests/it/crash.rs` tests the core and storage together under
+//! thousands of random crashes.
 
 use runtime::{Rng, sim::SimFs};
 use types::{ApiMode, ClusterId};
@@ -32,7 +34,7 @@ fn open(fs: &Arc<dyn Fs>) -> Result<Recovered> {
     Storage::open(Arc::clone(fs), dir(), 10_000)
 }
 
-/// Windows of ids up to these ends.
+/// Returns an `IdWindow` record for each window end.
 fn records(ends: impl IntoIterator<Item = u64>) -> Vec<Record> {
     ends.into_iter().map(|end| Record::IdWindow { end }).collect()
 }
@@ -43,7 +45,8 @@ fn append(storage: &mut Storage, ends: impl IntoIterator<Item = u64>) -> Result<
     storage.append(batch)
 }
 
-/// A log of three batches with records 2; 3, 4; 5.
+/// Creates a log with the batches `[2]`, `[3, 4]` and `[5]`. Also returns the end offsets of the
+/// header and each batch.
 fn three_batches() -> (SimFs, Arc<dyn Fs>, Vec<u64>) {
     let (sim, fs) = disk();
     let mut storage = create(&fs);
@@ -68,7 +71,8 @@ fn files_have_their_golden_bytes() {
         let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    // Length, checksum, version; kind, sequence, position, count; then each record with its length.
+    // Each frame has a length, checksum and version. The snapshot payload has a type, sequence
+    // number, position and count, followed by length-prefixed records.
     let snapshot = "00000028 6e891990 01  01 0000000000000001 0000000000000001 0000000000000001 \
                     0000000a 01 0000000000000007 00";
     let header = "00000012 41fc942f 01  02 0000000000000001 0000000000000001";
@@ -100,7 +104,7 @@ fn a_torn_batch_at_the_end_is_cut_off_wherever_it_is_torn() {
         let sim = sim.crash(&mut Rng::new(0));
         let torn = sim.open(&log_path()).unwrap();
         torn.set_len(len).unwrap();
-        // What was lost may also read as zeros.
+        // Lost data may also read back as zeros.
         torn.set_len(if len % 2 == 0 { len } else { whole.len() as u64 }).unwrap();
         let file_len = torn.len().unwrap();
         let fs: Arc<dyn Fs> = Arc::new(sim);
@@ -115,7 +119,7 @@ fn a_torn_batch_at_the_end_is_cut_off_wherever_it_is_torn() {
 
 #[test]
 fn a_cut_is_durable_before_anything_is_appended() {
-    // Else a crash could bring the torn bytes back behind the batches that were appended since.
+    // Otherwise, a crash could bring the torn bytes back after newly appended batches.
     let (sim, fs, _) = three_batches();
     fs.open(&log_path())
         .unwrap()
@@ -131,7 +135,8 @@ fn a_cut_is_durable_before_anything_is_appended() {
 
 #[test]
 fn what_a_start_has_read_survives_the_next_crash() {
-    // A process whose sync fails, or that is killed before it, leaves bytes in the kernel. The next start answers by them.
+    // A process that is killed before its fsync, or whose fsync fails, leaves data in the page
+    // cache. The next start serves requests based on that data, so it must make it durable.
     for is_killed in [false, true] {
         let (sim, fs, _) = three_batches();
         if is_killed {
@@ -164,7 +169,7 @@ fn damage_before_the_last_batch_is_refused_with_file_and_offset() {
         let offset = ends.iter().rfind(|&&end| end as usize * 8 <= bit).copied().unwrap_or(0);
         let expected = format!("/s/LOG-1 is damaged: at offset {offset}: ");
         assert!(refused.starts_with(&expected), "bit {bit}: {refused}");
-        assert_eq!(sim_len(&fs), ends[3], "nothing is touched");
+        assert_eq!(sim_len(&fs), ends[3], "a corrupt log should not be truncated");
     }
 }
 
@@ -203,7 +208,7 @@ fn a_log_of_another_snapshot_is_refused() {
     fs.replace(&dir().join("LOG-2"), &old_log).unwrap();
     let refused = message(open(&fs));
     assert!(
-        refused.contains("/s/LOG-2") && refused.contains("the log that SNAPSHOT names"),
+        refused.contains("/s/LOG-2") && refused.contains("the log header does not match SNAPSHOT"),
         "{refused}"
     );
 }
@@ -251,25 +256,25 @@ fn the_switch_to_a_new_log_is_one_step_at_every_operation() {
         sim.cut_power_after(operations);
         let done =
             storage.put_snapshot(&[vec![CREATED], records([6])].concat(), LogPosition(6)).is_ok();
-        // Removing the old log comes last and is not needed.
+        // Removing the old log file is the last step, and may fail harmlessly.
         let whole = sim.operations();
         for _ in 0..30 {
             let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
             let mut recovered = open(&fs).unwrap();
             let is_new = recovered.records == [vec![CREATED], records([6])].concat();
             assert!(is_new || recovered.records == [vec![CREATED], records(2..=5)].concat());
-            assert!(is_new || !done, "it was done, and is lost");
+            assert!(is_new || !done, "an acknowledged snapshot was lost");
             seen[usize::from(is_new)] += 1;
             append(&mut recovered.storage, [100]).unwrap();
             let again = open(&fs).unwrap();
             assert_eq!(again.records.last(), Some(&Record::IdWindow { end: 100 }));
-            assert_eq!(fs.list(dir()).unwrap().len(), 2, "leftovers are removed");
+            assert_eq!(fs.list(dir()).unwrap().len(), 2, "leftover files should be removed");
         }
         if done && sim.operations() == whole && operations > 20 {
             break;
         }
     }
-    assert!(seen.iter().all(|&count| count > 50), "both must occur: {seen:?}");
+    assert!(seen.iter().all(|&count| count > 50), "both outcomes should occur often: {seen:?}");
 }
 
 #[test]
@@ -293,14 +298,15 @@ fn every_failure_poisons() {
     assert!(failed.to_string().contains("write failed for /s/LOG-1"), "{failed}");
     drop(storage);
     sim.set_capacity(None);
-    assert_eq!(open(&fs).unwrap().position, LogPosition(5), "half a batch is a torn one");
+    assert_eq!(open(&fs).unwrap().position, LogPosition(5), "a partial batch should be discarded as a torn write");
     assert_eq!(sim_len(&fs), ends[3]);
 }
 
 #[test]
 fn records_that_look_like_batches_do_no_harm() {
-    // A service may be called what it likes, for instance like a batch. In a torn batch that looks as if the log went
-    // on; refusing to start would be the worst that follows, and a batch of the past or the present is not even that.
+    // A service id is arbitrary bytes and may look like an encoded batch. Inside a torn batch, it
+    // could be mistaken for later intact data. At worst the scheduler would fail to start, and an
+    // embedded batch with an earlier or equal position must not even cause that.
     for position in [2, 5] {
         let (_, fs, ends) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
@@ -321,7 +327,7 @@ fn records_that_look_like_batches_do_no_harm() {
     }
 }
 
-/// Tests of the log of a member of a group. What it has in common with that of a member that is alone is tested above.
+/// Tests for the group log format. Behaviour shared with the standalone format is tested above.
 mod group {
     use raft::{ConfState, EntryKind};
 
@@ -335,7 +341,7 @@ mod group {
         Write { hard_state: HardState { term, vote: 1, commit: 5 }, entries }
     }
 
-    /// A member that was alone until the entry 5.
+    /// Creates a standalone member and converts it to the group format with a snapshot at index 5.
     fn begun() -> (SimFs, Arc<dyn Fs>, Storage) {
         let (sim, fs, _) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
@@ -358,7 +364,8 @@ mod group {
             let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        // Length, checksum, version; kind, sequence; index, term, members; position, count; records.
+        // The fields are the length, checksum and version, the payload type and sequence number,
+        // the Raft index, term and membership, the position and count, and the records.
         let snapshot = "00000066 SSSSSSSS 02  01 0000000000000002 0000000000000005 0000000000000002 \
                         00000001 0000000000000001 00000000 00000001 0000000000000008 00000000 00 \
                         0000000000000007 0000000000000002 0000000a 01 0000000000000007 00 \
@@ -410,7 +417,7 @@ mod group {
         assert_eq!(found(&fs).entries[1], entry(7, 2, b"c"));
         log.write_all_at(b"x", whole - 1).unwrap();
         let refused = message(open(&fs));
-        assert!(refused.contains("so this is no torn end"), "{refused}");
+        assert!(refused.contains("so this is not a torn write"), "{refused}");
     }
 
     #[test]
@@ -431,6 +438,6 @@ mod group {
                 seen[usize::from(recovered.group.is_some())] += 1;
             }
         }
-        assert!(seen.iter().all(|&count| count > 50), "both must occur: {seen:?}");
+        assert!(seen.iter().all(|&count| count > 50), "both outcomes should occur often: {seen:?}");
     }
 }

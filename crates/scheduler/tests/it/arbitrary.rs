@@ -1,6 +1,7 @@
-//! Whatever stores report and people wish, in whatever order, nothing panics, and what is asked for makes sense.
+//! Fuzzes the scheduler with random heartbeats and admin requests. Checks that it never panics and
+//! that every operator step it sends is valid.
 //!
-//! `SCHEDULER_ARBITRARY_STEPS` says how many requests are made.
+//! `SCHEDULER_ARBITRARY_STEPS` sets the number of requests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -28,7 +29,7 @@ fn nothing_that_is_reported_breaks_anything() {
         }
     }
     println!("{done:?}");
-    for kind in ["reports", "orders", "wishes", "ticks", "splits", "restarts"] {
+    for kind in ["reports", "steps", "admin operators", "ticks", "splits", "restarts"] {
         assert!(done.get(kind).is_some_and(|&count| 100 < count), "{kind}: {done:?}");
     }
 }
@@ -58,7 +59,7 @@ impl World {
                 let report = self.report();
                 if let Ok(answer) = self.scheduler.region_heartbeat(report) {
                     count("reports", 1);
-                    count("orders", usize::from(answer.value.is_some()));
+                    count("steps", usize::from(answer.value.is_some()));
                     answer.value.iter().for_each(|order| self.check(order));
                 }
             }
@@ -72,17 +73,17 @@ impl World {
                 self.scheduler.tick(now);
                 let orders = self.scheduler.take_orders().value;
                 count("ticks", 1);
-                count("orders", orders.len());
+                count("steps", orders.len());
                 orders.iter().for_each(|order| self.check(order));
             }
             14..=15 => {
                 let (region, change) = (RegionId(self.rng.range(0..8)), self.change());
-                count("wishes", usize::from(self.scheduler.add_operator(region, change).is_ok()));
+                count("admin operators", usize::from(self.scheduler.add_operator(region, change).is_ok()));
             }
             16 => self.settings(),
             17 => {
                 let id = StoreId(self.rng.range(0..=STORES));
-                // Refusals are answers, too.
+                // Errors are expected for random store ids.
                 let _ = match self.rng.range(0..8) {
                     0 => self.scheduler.remove_store(id).map(drop),
                     1..=3 => self.scheduler.restore_store(id).map(drop),
@@ -112,7 +113,8 @@ impl World {
         Now { monotonic: self.now, wall_ms: self.now.as_millis() as u64 }
     }
 
-    /// Something that nobody would report, or what is known with a change.
+    /// Returns a random region heartbeat, either a mutation of a cached region or an entirely new
+    /// one.
     fn report(&mut self) -> RegionInfo {
         let rng = &mut self.rng;
         let id = RegionId(rng.range(0..8));
@@ -188,20 +190,21 @@ impl World {
             store_add_limit: rng.range(0..4) as usize,
             ..ScheduleConfig::default()
         };
-        // None at all is refused.
+        // A replica count of 0 is rejected.
         let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count });
         self.scheduler.set_schedule_config(config);
     }
 
-    /// An order is for a region and a leader that were reported, and is none that the leader would have to refuse.
+    /// Checks that a step matches the region's last reported epoch and leader, and does not remove
+    /// the leader or a nonexistent peer.
     fn check(&self, order: &Order) {
         let region = self.scheduler.get_region_by_id(order.region).unwrap().value.unwrap();
         assert_eq!((order.epoch, Some(order.leader)), (region.region.epoch, region.leader));
         if let Instruction::ChangePeer(change) = &order.instruction {
             let there = region.region.peers.iter().any(|peer| peer.id == change.peer.id);
             let removes = change.kind == scheduler::PeerChangeKind::Remove;
-            assert!(there || !removes, "{order:?} of {region:?}");
-            assert!(!removes || change.peer.id != order.leader.id, "{order:?} of {region:?}");
+            assert!(there || !removes, "step removes an unknown peer: {order:?} for {region:?}");
+            assert!(!removes || change.peer.id != order.leader.id, "step removes the leader: {order:?} for {region:?}");
         }
     }
 }
@@ -216,7 +219,7 @@ fn random_peer(rng: &mut Rng) -> Peer {
         PeerRole::DemotingVoter,
     ];
     let store = rng.range(1..=STORES + 1);
-    // A store may have had another peer before.
+    // Sometimes use a different peer id on the same store, as after a peer was replaced.
     let id = if rng.chance(0.2) { 20 + store } else { 10 + store };
     Peer { id: PeerId(id), store_id: StoreId(store), role: roles[rng.range(0..6) as usize] }
 }

@@ -1,8 +1,10 @@
-//! Power cuts: whatever was acknowledged is there afterwards, no id comes twice, no timestamp goes back.
+//! Power failure tests. They check that acknowledged writes survive, ids are never reused, and
+//! timestamps never regress.
 //!
-//! Core and storage run as in production, one batch of requests per sync, on a simulated disk whose power goes after a
-//! random operation; and, in the second test, after every single operation of a run. What the cut leaves is drawn
-//! sector by sector and name by name. The clock jumps in both directions all the time.
+//! The core and storage run as in production, with one fsync per batch of requests, on a simulated
+//! disk. The first test cuts the power after a random disk operation, and the second after every
+//! operation in turn. Whether each unsynced sector and directory entry survives is chosen at
+//! random. The wall clock keeps jumping in both directions.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -36,11 +38,11 @@ fn nothing_acknowledged_is_lost_in_random_power_cuts() {
     assert_eq!(executed.cuts, ROUNDS * LIVES);
     assert!(
         executed.acknowledged > 30 * ROUNDS && executed.at_once > 20 * ROUNDS,
-        "hardly anything was tried"
+        "too few requests were acknowledged"
     );
     assert!(
         executed.torn > ROUNDS / 10 && executed.snapshots > ROUNDS,
-        "the power went at harmless moments"
+        "too few torn writes or snapshots occurred"
     );
 }
 
@@ -53,17 +55,17 @@ fn nothing_acknowledged_is_lost_whichever_operation_the_power_goes_in() {
             let mut member = Member::create(700);
             member.disk.cut_power_after(operations);
             while member.batch_of_requests(&mut rng, &mut executed) {}
-            // The same state may come out of the crash in many ways.
+            // The same disk state can have many different crash outcomes.
             for fate in 0..4 {
                 let mut after = member.copy().power_cut(&mut Rng::new(fate), &mut executed);
-                assert!(after.batch_of_requests(&mut Rng::new(fate), &mut executed), "it goes on");
+                assert!(after.batch_of_requests(&mut Rng::new(fate), &mut executed), "the member should serve requests after recovery");
             }
         }
     }
     println!("every operation: {executed:?}");
 }
 
-/// How much was really tried.
+/// Coverage counters, used to check that the test exercised enough cases.
 #[derive(Debug, Default)]
 struct Executed {
     cuts: u64,
@@ -73,7 +75,7 @@ struct Executed {
     snapshots: u64,
 }
 
-/// A scheduler member on its disk, and what its clients know.
+/// A scheduler member, its disk, and the state that its clients have observed.
 struct Member {
     disk: SimFs,
     scheduler: Scheduler,
@@ -82,11 +84,12 @@ struct Member {
     log_bytes: u64,
     now: Now,
     known: Known,
-    /// Numbers that only grow, so that a later value can be told from an earlier one.
+    /// A counter used for written values, so that later writes always have larger values.
     issued: u64,
 }
 
-/// What clients were told. Each value only grows, so what is found later must be at least this.
+/// The values that clients have observed. Each one only increases, so the recovered state must be
+/// at least as large.
 #[derive(Clone, Debug, Default)]
 struct Known {
     timestamp: TimeStamp,
@@ -96,12 +99,12 @@ struct Known {
     config: u32,
     safe_point: TimeStamp,
     service_safe_point: TimeStamp,
-    /// The number in the address of each store.
+    /// The counter value embedded in each store's address.
     stores: BTreeMap<u64, u64>,
     region_version: u64,
 }
 
-/// Something that a client will know once its answer is released.
+/// A callback that updates the observed state when a response is released to its client.
 type Fact = Box<dyn FnOnce(&mut Known)>;
 
 fn dir() -> &'static Path {
@@ -130,20 +133,23 @@ impl Member {
         }
     }
 
-    /// The same disk and the same clients, for another crash.
+    /// Returns a member with the same disk and observed state, to be crashed again with a different
+    /// outcome.
     fn copy(&self) -> Member {
         let placeholder = Member::create(self.log_bytes);
         Member { disk: self.disk.clone(), known: self.known.clone(), ..placeholder }
     }
 
-    /// A few requests that share a sync; then their answers are released. `false`: the disk has failed.
+    /// Runs a few requests that share one fsync, then releases their responses. Returns `false` if
+    /// the disk has failed.
     fn batch_of_requests(&mut self, rng: &mut Rng, executed: &mut Executed) -> bool {
         let mut batch = Batch::new(self.scheduler.position());
         let mut waiting: Vec<(LogPosition, Fact)> = Vec::new();
         for _ in 0..rng.range(1..6) {
             self.time_passes(rng);
             match self.request(rng) {
-                // Rests on what is durable: its client knows at once, whatever becomes of this batch.
+                // The response depends only on durable records, so the client sees it even if this
+                // batch is lost.
                 Some((after, fact)) if after <= self.durable => {
                     fact(&mut self.known);
                     executed.at_once += 1;
@@ -182,7 +188,8 @@ impl Member {
         };
     }
 
-    /// One request, and what its answer will let its client know.
+    /// Runs a random request. Returns the log position that its response depends on, and what the
+    /// client will observe.
     fn request(&mut self, rng: &mut Rng) -> Option<(LogPosition, Fact)> {
         fn fact<T>(
             answer: Answer<T>,
@@ -226,7 +233,7 @@ impl Member {
                 let mode = if rng.chance(0.5) { KeyMode::Raw } else { KeyMode::Txn };
                 let answer = scheduler.latch_key_mode(mode).ok()?;
                 fact(answer, |decided, known| {
-                    assert_eq!(*known.key_mode.get_or_insert(decided), decided, "two decisions");
+                    assert_eq!(*known.key_mode.get_or_insert(decided), decided, "the key mode was pinned to two different values");
                 })
             }
             6 => {
@@ -245,7 +252,7 @@ impl Member {
                 })
             }
             8 => fact(scheduler.alloc_id(rng.range(0..700) as u32).unwrap(), |batch, known| {
-                assert!(known.id < batch.first, "an id was handed out twice");
+                assert!(known.id < batch.first, "an id was allocated twice");
                 known.id = batch.last;
             }),
             _ => {
@@ -253,7 +260,7 @@ impl Member {
                 fact(scheduler.tso(now, count).unwrap(), move |last, known| {
                     assert!(
                         known.timestamp.0 < last.0 - u64::from(count) + 1,
-                        "a timestamp went back"
+                        "a timestamp regressed"
                     );
                     known.timestamp = last;
                 })
@@ -261,13 +268,14 @@ impl Member {
         }
     }
 
-    /// Cuts the power, starts again, and compares what is there with what clients know.
+    /// Cuts the power, restarts the member, and checks the recovered state against what clients
+    /// observed.
     fn power_cut(self, rng: &mut Rng, executed: &mut Executed) -> Member {
         executed.cuts += 1;
         let disk = self.disk.crash(rng);
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let Recovered { storage, records, position, cut, .. } =
-            Storage::open(fs, dir(), self.log_bytes).expect("a power cut damages nothing");
+            Storage::open(fs, dir(), self.log_bytes).expect("a power failure should not corrupt the log");
         executed.torn += u64::from(cut > 0);
         let scheduler = Scheduler::recover(records, position).unwrap();
         check(&scheduler, &self.known);
@@ -275,23 +283,24 @@ impl Member {
     }
 }
 
-/// That ids and timestamps go on is checked by the requests that take them.
+/// Checks the recovered state against the observed state. Ids and timestamps are checked by later
+/// allocations instead.
 fn check(scheduler: &Scheduler, known: &Known) {
     assert_eq!(scheduler.cluster_id(), ClusterId(7));
     if !scheduler.is_bootstrapped().value {
-        assert!(!known.bootstrapped, "the bootstrap is lost");
+        assert!(!known.bootstrapped, "an acknowledged bootstrap was lost");
         return;
     }
     for (&id, &number) in &known.stores {
         let found = scheduler.get_store(StoreId(id)).unwrap().value.store.address;
         assert!(
             number <= found[1..].parse().unwrap(),
-            "store {id} is known as h{number}, found as {found}"
+            "store {id} was acknowledged with address h{number} but recovered with {found}"
         );
     }
-    assert!(scheduler.get_store(StoreId(1)).is_ok(), "store and region come with the bootstrap");
+    assert!(scheduler.get_store(StoreId(1)).is_ok(), "the first store should be persisted with the bootstrap");
     let region =
-        scheduler.get_region(b"k").unwrap().value.expect("the region comes with the bootstrap");
+        scheduler.get_region(b"k").unwrap().value.expect("the first region should be persisted with the bootstrap");
     assert!(known.region_version <= region.region.epoch.version);
     assert!(known.config <= scheduler.cluster_config().unwrap().value.max_peer_count);
     assert!(known.safe_point <= scheduler.gc_safe_point().unwrap().value);

@@ -1,10 +1,13 @@
-//! Golden scripts: requests to the scheduler, its answers, and what it recorded, drawn to be read.
+//! Golden script tests for the scheduler core. The scripts show each request, its response and the
+//! records that it wrote.
 //!
-//! Each file under `tests/golden` shows one property, which its first line states. `UPDATE_GOLDENFILES=1 cargo test -p
-//! scheduler --test it golden::` writes the outcomes anew; commit only a difference that you can explain.
+//! Each file under `tests/golden` tests one property, which is stated on its first line. To
+//! regenerate the expected output, run
+//! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it golden::`. Commit only differences that
+//! you can explain.
 //!
-//! Records are drawn as `@position record`, and an answer that is held back until the log is durable as `(after
-//! @position)`. By default the log is synced after every command; between `hold` and `sync` it is not.
+//! A record is printed as `@position record`. A response that must wait for the log is marked with
+//! `(after @position)`. The log is fsynced after every command, except between `hold` and `sync`.
 
 use std::{error::Error, fmt::Write as _, fs, sync::Arc, time::Duration};
 
@@ -18,26 +21,28 @@ use types::{
     StoreId, TimeStamp, key,
 };
 
-/// The script language.
+/// The commands available in the scripts.
 #[derive(goldenscript::Command)]
 enum Command {
-    /// Begins anew, with another API mode. Example: cluster v2
+    /// Resets to a new cluster with the given API mode. Example: cluster v2
     Cluster(ApiMode),
-    /// Lets milliseconds pass. Example: pass 50
+    /// Advances time by the given number of milliseconds. Example: pass 50
     Pass(u64),
-    /// Sets the clock on the wall. Example: clock 2000000
+    /// Sets the wall clock, in Unix milliseconds. Example: clock 2000000
     Clock(u64),
-    /// Takes timestamps, many times in a row; shows the last ones. Example: tso 10 times=100
+    /// Allocates a batch of timestamps, optionally several times, and prints the last batch.
+    /// Example: tso 10 times=100
     Tso {
         count: Option<u32>,
         #[arg(key)]
         times: Option<u32>,
     },
-    /// The timer of the oracle.
+    /// Runs one scheduler tick.
     Tick,
-    /// Takes ids. Example: id 5
+    /// Allocates ids. Example: id 5
     Id(Option<u32>),
-    /// The first store joins, with regions split at the keys. Example: bootstrap 1 split=m api=v1
+    /// Bootstraps the cluster with a store and regions split at the given key. Example: bootstrap 1
+    /// split=m api=v1
     Bootstrap {
         store: u64,
         #[arg(key)]
@@ -45,7 +50,8 @@ enum Command {
         #[arg(key)]
         api: Option<ApiMode>,
     },
-    /// Like it, with one region as given. Example: bootstrap_region 1 2 start=a end=m peers=3@1
+    /// Bootstraps the cluster with one explicitly described region. Example: bootstrap_region 1 2
+    /// start=a end=m peers=3@1
     BootstrapRegion {
         store: u64,
         region: u64,
@@ -56,9 +62,9 @@ enum Command {
         #[arg(key, optional)]
         peers: Peers,
     },
-    /// Whether it has.
+    /// Prints whether the cluster is bootstrapped.
     IsBootstrapped,
-    /// A store registers. Example: store 2 address=b.1 state=tombstone version=8.5
+    /// Registers a store. Example: store 2 address=b.1 state=tombstone version=8.5
     Store {
         id: u64,
         #[arg(key)]
@@ -68,17 +74,18 @@ enum Command {
         #[arg(key, optional)]
         version: String,
     },
-    /// Asks for a store. Example: get_store 2
+    /// Prints a store. Example: get_store 2
     GetStore(u64),
-    /// Lists stores. Example: stores alive
+    /// Lists stores. Any argument excludes tombstones. Example: stores alive
     Stores(Option<String>),
-    /// A store reports. Example: store_heartbeat 1 available=100
+    /// Sends a store heartbeat. Example: store_heartbeat 1 available=100
     StoreHeartbeat {
         id: u64,
         #[arg(key, optional)]
         available: u64,
     },
-    /// A region's leader reports. Example: region 1 start=a end=m epoch=1/2 peers=11@1/12@2 leader=11@1 size=100
+    /// Sends a region heartbeat. Example: region 1 start=a end=m epoch=1/2 peers=11@1/12@2
+    /// leader=11@1 size=100
     Region {
         id: u64,
         #[arg(key, optional)]
@@ -96,13 +103,13 @@ enum Command {
         #[arg(key, optional)]
         size: u64,
     },
-    /// Which region has a key. Example: find k
+    /// Prints the region that contains a key. Example: find k
     Find(String),
-    /// Which region comes before the one that has a key. Example: prev k
+    /// Prints the region before the one that contains a key. Example: prev k
     Prev(String),
-    /// Asks for a region by its id. Example: get_region 1
+    /// Prints the region with the given id. Example: get_region 1
     GetRegion(u64),
-    /// Lists regions. Example: regions start=a end=m limit=2
+    /// Lists the regions in a key range. Example: regions start=a end=m limit=2
     Regions {
         #[arg(key, optional)]
         start: String,
@@ -111,24 +118,24 @@ enum Command {
         #[arg(key, optional)]
         limit: usize,
     },
-    /// Reads or changes the settings. Example: config max_peer_count=5
+    /// Prints or changes the cluster configuration. Example: config max_peer_count=5
     Config {
         #[arg(key)]
         max_peer_count: Option<u32>,
     },
-    /// Remembers a setting of placement. Example: setting limit 8
+    /// Persists a scheduling setting. Example: setting limit 8
     Setting { name: String, value: String },
-    /// The settings of placement that are remembered.
+    /// Prints the persisted scheduling settings.
     Settings,
-    /// Reads or decides the key mode. Example: key_mode raw
+    /// Prints or pins the key mode. Example: key_mode raw
     KeyMode(Option<String>),
-    /// Reads or moves the GC safe point. Example: safe_point 100
+    /// Prints or updates the GC safe point using the older API. Example: safe_point 100
     SafePoint(Option<u64>),
-    /// Moves the txn safe point. Example: txn_safe_point 100
+    /// Advances the txn safe point. Example: txn_safe_point 100
     TxnSafePoint(u64),
-    /// Moves the GC safe point after it. Example: collect 100
+    /// Advances the GC safe point, which must not pass the txn safe point. Example: collect 100
     Collect(u64),
-    /// Puts up a barrier, or with `at=0` takes it away. Example: barrier backup ttl=10 at=100
+    /// Sets a GC barrier, or removes it if `at=0`. Example: barrier backup ttl=10 at=100
     Barrier {
         name: String,
         #[arg(key, optional)]
@@ -136,9 +143,9 @@ enum Command {
         #[arg(key, optional)]
         at: u64,
     },
-    /// Shows both safe points and the barriers.
+    /// Prints both safe points and all barriers.
     GcState,
-    /// A service wishes. Example: service backup ttl=10 safe_point=100
+    /// Updates a service safe point. Example: service backup ttl=10 safe_point=100
     Service {
         name: String,
         #[arg(key)]
@@ -146,26 +153,26 @@ enum Command {
         #[arg(key, optional)]
         safe_point: u64,
     },
-    /// Asks what is being done to a region. Example: operator 1
+    /// Prints a region's operator. Example: operator 1
     Operator(u64),
-    /// Checks the cluster id of a request. Example: check_cluster 8
+    /// Checks a request's cluster id. Example: check_cluster 8
     CheckCluster(u64),
-    /// The disk is slow from now on: nothing becomes durable.
+    /// Stalls the disk, so that new records do not become durable.
     Hold,
-    /// Now it does.
+    /// Resumes the disk and makes all pending records durable.
     Sync,
-    /// Starts again with what is durable.
+    /// Crashes and restarts with only the durable records.
     Crash,
-    /// Starts again with everything, by way of a snapshot.
+    /// Restarts from a snapshot of the full state.
     Restart,
-    /// Shows the snapshot.
+    /// Prints the records of a snapshot.
     Snapshot,
 }
 
 struct World {
     scheduler: Scheduler,
     now: Now,
-    /// The log, from the creation of the cluster on.
+    /// All records since the cluster was created.
     log: Vec<Record>,
     durable: usize,
     holding: bool,
@@ -497,14 +504,14 @@ impl std::str::FromStr for Peers {
         };
         let texts = text.split('/').filter(|text| !text.is_empty());
         texts
-            .map(|text| peer(text).ok_or(format!("no peer: {text}")))
+            .map(|text| peer(text).ok_or(format!("invalid peer: {text}")))
             .collect::<Result<_, _>>()
             .map(Peers)
     }
 }
 
 fn parse_epoch(text: &str) -> Result<RegionEpoch, Box<dyn Error>> {
-    let (conf_ver, version) = text.split_once('/').ok_or("an epoch is CONF_VER/VERSION")?;
+    let (conf_ver, version) = text.split_once('/').ok_or("invalid epoch: expected CONF_VER/VERSION")?;
     Ok(RegionEpoch { conf_ver: conf_ver.parse()?, version: version.parse()? })
 }
 
@@ -630,14 +637,14 @@ fn draw_record(record: &Record) -> String {
 fn golden_scripts() {
     let folders = fs::read_dir("tests/golden").unwrap().map(|folder| folder.unwrap().path());
     let mut scripts = 0;
-    // Scripts of placement and of groups are in other languages.
+    // The placement and group scripts have their own runners and commands.
     for folder in
         folders.filter(|folder| !folder.ends_with("placement") && !folder.ends_with("group"))
     {
         for script in fs::read_dir(folder).unwrap() {
             let path = script.unwrap().path();
             let text = fs::read_to_string(&path).unwrap();
-            assert!(text.starts_with("# "), "{} does not begin with its property", path.display());
+            assert!(text.starts_with("# "), "{} must start with a comment that states the tested property", path.display());
             println!("{}", path.display());
             goldenscript::run(&mut World::new(ApiMode::V1), &path).unwrap();
             scripts += 1;

@@ -1,10 +1,14 @@
-//! Golden scripts about groups: who leads, who answers what, and when.
+//! Golden script tests for replicated schedulers, covering leadership, membership changes and when
+//! responses are released.
 //!
-//! Each file under `tests/golden/group` shows one property, which its first line states. `UPDATE_GOLDENFILES=1 cargo
-//! test -p scheduler --test it group::` writes the outcomes anew; commit only a difference that you can explain.
+//! Each file under `tests/golden/group` tests one property, which is stated on its first line. To
+//! regenerate the expected output, run
+//! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it group::`. Commit only differences that
+//! you can explain.
 //!
-//! Members are called by their number, the first is 1. After each command messages travel and disks write until nothing
-//! moves any more, save what a command holds up. An answer that comes later is drawn where it comes.
+//! Members are numbered from 1. After each command, messages are delivered and disk writes are
+//! performed until the group is idle, except where the script has blocked them. A delayed response
+//! is printed under the command that releases it.
 
 mod machine;
 
@@ -23,50 +27,53 @@ use types::{ApiMode, StoreId, TimeStamp, limits};
 
 use machine::{BEGIN_MS, Machine};
 
-/// The script language.
+/// The commands available in the scripts.
 #[derive(goldenscript::Command)]
 enum Command {
-    /// Begins anew, with so many members. Example: group 3
+    /// Resets to a new group with the given number of members. Example: group 3
     Group(usize),
-    /// Lets milliseconds pass, at all members or but one. Example: pass 1000 except=1
+    /// Advances time by the given milliseconds, ticking every member other than `except`. Example:
+    /// pass 1000 except=1
     Pass {
         ms: u64,
         #[arg(key)]
         except: Option<usize>,
     },
-    /// Sets the clock on the wall of a member forward or back by milliseconds. Example: clock 2 3600000
+    /// Shifts a member's wall clock forwards or backwards by the given milliseconds. Example: clock
+    /// 2 3600000
     Clock { member: usize, ms: i64 },
-    /// Nothing passes between this member and the others. Example: cut 1
+    /// Partitions a member from all others. Example: cut 1
     Cut(usize),
-    /// Everything passes again.
+    /// Heals all network partitions.
     Heal,
-    /// The disk of a member stands still. Example: hold 2
+    /// Stalls a member's disk. Example: hold 2
     Hold(usize),
-    /// It goes on.
+    /// Resumes a member's stalled disk.
     Sync(usize),
-    /// A member dies. Example: kill 1
+    /// Crashes a member. Example: kill 1
     Kill(usize),
-    /// It starts again.
+    /// Restarts a crashed member.
     Start(usize),
-    /// Asks a member for a timestamp. Example: tso 1
+    /// Requests a timestamp from a member. Example: tso 1
     Tso(usize),
-    /// Asks a member for ids. Example: id 1
+    /// Requests an id from a member. Example: id 1
     Id(usize),
-    /// The first store joins, with a program of the first release. Example: bootstrap 1
+    /// Bootstraps the cluster through a member, with a store at the first feature level. Example:
+    /// bootstrap 1
     Bootstrap(usize),
-    /// Asks a member to remember a word. Example: note 1 hello
+    /// Writes a word to the replicated settings through a member. Example: note 1 hello
     Note { member: usize, word: String },
-    /// Asks a member for the word. Example: read 1
+    /// Reads the stored word through a member. Example: read 1
     Read(usize),
-    /// A new machine asks a member to take it in. Example: add 1
+    /// Adds a new machine to the group through a member. Example: add 1
     Add(usize),
-    /// A machine has lost its disk, and asks a member to take it in. Example: renew 1 3
+    /// Wipes a machine's disk and rejoins it through a member. Example: renew 1 3
     Renew { member: usize, machine: usize },
-    /// Asks a member to send another one away. Example: remove 1 2
+    /// Asks `member` to remove `other` from the group. Example: remove 1 2
     Remove { member: usize, other: usize },
-    /// Asks a member to let another one lead. Example: transfer 1 2
+    /// Asks `member` to transfer leadership to `to`. Example: transfer 1 2
     Transfer { member: usize, to: usize },
-    /// Says who votes and who leads, as a member knows it. Example: members 1
+    /// Prints the members and voters as seen by one member. Example: members 1
     Members(usize),
 }
 
@@ -74,11 +81,11 @@ struct World {
     rng: Rng,
     time: Duration,
     machines: Vec<Machine>,
-    /// The member that lives on each machine, or has.
+    /// The id of the current or most recent member on each machine.
     ids: Vec<u64>,
     cut: BTreeSet<usize>,
     held: BTreeSet<usize>,
-    /// Answers that wait, by the machine.
+    /// Responses that are waiting for a commit, each with its machine index and log position.
     waiting: Vec<(usize, LogPosition, String)>,
     said: BTreeMap<usize, String>,
     out: String,
@@ -117,12 +124,13 @@ impl World {
         self.machines[machine].process.as_mut().map(|process| &mut process.core)
     }
 
-    /// A new machine is taken in.
+    /// Adds a new machine to the group through machine `via`.
     fn add(&mut self, asked: usize) {
         self.take_in(asked, self.machines.len() + 1);
     }
 
-    /// The machine with that number has no data, and is taken in; asks again as long as it is told to.
+    /// Joins machine `number` to the group with an empty disk, retrying while the request returns
+    /// `Busy`.
     fn take_in(&mut self, asked: usize, number: usize) {
         let address = format!("host-{number}:2379");
         for _ in 0..10 {
@@ -164,7 +172,7 @@ impl World {
         }
     }
 
-    /// Lets messages travel and disks write until nothing moves any more.
+    /// Delivers messages and performs disk writes until the group is idle.
     fn settle(&mut self) {
         loop {
             let mut messages = Vec::new();
@@ -205,7 +213,7 @@ impl World {
         }
     }
 
-    /// The next step of a disk; says whether there was one.
+    /// Performs a machine's next disk write or reload. Returns whether there was one.
     fn write(&mut self, machine: usize) -> bool {
         let now = self.machines[machine].now(self.time);
         let is_held = self.held.contains(&machine);
@@ -232,7 +240,7 @@ impl World {
         true
     }
 
-    /// Gives answers away that have waited.
+    /// Prints the waiting responses whose records have committed.
     fn answer(&mut self) {
         let committed: Vec<Option<LogPosition>> = (0..self.machines.len())
             .map(|machine| self.core(machine).map(|core| core.committed()))
@@ -368,7 +376,7 @@ impl Runner for World {
     }
 }
 
-/// Seconds and milliseconds since the scripts begin, and the counter.
+/// Formats a timestamp as the seconds since the start of the script and the logical counter.
 fn draw_timestamp(ts: TimeStamp) -> String {
     let ms = ts.physical_ms() - BEGIN_MS;
     format!("timestamp {}.{:03} s, {}", ms / 1000, ms % 1000, ts.logical())
@@ -380,7 +388,7 @@ fn golden_scripts() {
     for script in fs::read_dir("tests/golden/group").unwrap() {
         let path = script.unwrap().path();
         let text = fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("# "), "{} does not begin with its property", path.display());
+        assert!(text.starts_with("# "), "{} must start with a comment that states the tested property", path.display());
         println!("{}", path.display());
         goldenscript::run(&mut World::new(1), &path).unwrap();
         scripts += 1;

@@ -1,6 +1,6 @@
-//! All tests of the scheduler from outside, in one program: the course's, the golden scripts, and requests and power cuts
-//! that are drawn.
-#![expect(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+//! The scheduler's integration tests, built as one binary: the TinyKV course tests, golden scripts,
+//! and randomized request and crash tests.
+#![expect(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod arbitrary;
 mod crash;

@@ -1,7 +1,8 @@
-//! Random requests against a model that is too simple to be wrong: lists, searched from end to end.
+//! Compares the scheduler with a simple list-based reference model under random requests.
 //!
-//! Every answer and every refusal is compared, and at random moments the scheduler is replaced by one that is made
-//! from a snapshot and the records since: nobody may notice, save that ids and timestamps skip.
+//! Every response and error is compared. At random points, the scheduler is restarted from a
+//! snapshot and the records written since. Apart from skipped ids and timestamps and lost heartbeat
+//! statistics, the restart must not be observable.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -34,18 +35,18 @@ fn random_requests_match_the_model() {
     ] {
         assert!(
             refused.get(kind).is_some_and(|&count| count > 20),
-            "{kind} was hardly tried: {refused:?}"
+            "too few {kind} errors occurred: {refused:?}"
         );
     }
     assert!(refused["StaleRegion"] > 500 && refused["Invalid"] > 100);
 }
 
-/// The scheduler and its model.
+/// The scheduler under test and its reference model.
 struct Pair {
     rng: Rng,
     now: Now,
     scheduler: Scheduler,
-    /// What a restart would find: an old snapshot and the records since.
+    /// The durable state: an earlier snapshot followed by the records written since.
     stored: Vec<Record>,
     model: Model,
 }
@@ -58,7 +59,7 @@ struct Model {
     stores: Vec<Store>,
     regions: Vec<RegionInfo>,
     gc: u64,
-    /// Service, safe point, last second.
+    /// The service id, safe point and expiry time in Unix seconds of each service safe point.
     services: Vec<(Vec<u8>, u64, u64)>,
     id: u64,
     timestamp: TimeStamp,
@@ -208,7 +209,7 @@ impl Pair {
         let report = self.random_report();
         let actual = self.scheduler.region_heartbeat(report.clone());
         let actual = actual.map(|Answer { value, after }| {
-            assert_eq!(value, None, "nothing is wanted without a tick");
+            assert_eq!(value, None, "no operator should exist without a tick");
             Answer { value: (), after }
         });
         let expected = self.model.region_heartbeat(report).map(|()| String::new());
@@ -221,7 +222,7 @@ impl Pair {
             0 => None,
             len => self.model.regions.get(rng.range(0..len) as usize).cloned(),
         };
-        // Mostly something that follows from what is known; sometimes just anything.
+        // Usually mutate a known region, and occasionally generate an unrelated one.
         let mut report = match known {
             Some(known) if rng.chance(0.8) => known,
             _ => RegionInfo::default(),
@@ -264,7 +265,7 @@ impl Pair {
     fn key_mode(&mut self) -> Outcome {
         let mode = if self.rng.chance(0.5) { KeyMode::Raw } else { KeyMode::Txn };
         let actual = self.scheduler.latch_key_mode(mode);
-        // Regions begin at letters here, which no transactional key does.
+        // The test's region boundaries are single letters, which are not valid transactional keys.
         let is_cut = self.model.regions.iter().any(|info| !info.region.range.start.is_empty());
         let first = if is_cut { KeyMode::Raw } else { mode };
         let expected = if self.model.bootstrapped {
@@ -295,7 +296,7 @@ impl Pair {
         let safe_point = rng.range(0..100);
         let actual =
             self.scheduler.update_service_safe_point(self.now, service, ttl, TimeStamp(safe_point));
-        // Nobody sets the clock here, so that the oracle's time is the clock's.
+        // The wall clock never jumps in this test, so TSO time equals wall-clock time.
         let seconds = self.now.wall_ms / 1000;
         let expected = self.model.service_safe_point(service, ttl, safe_point, seconds);
         (shown(actual), expected)
@@ -313,7 +314,7 @@ impl Pair {
         assert!(self.model.timestamp < TimeStamp(last.0 - u64::from(count) + 1));
         assert!(
             last.physical_ms() < self.now.wall_ms + 3000,
-            "no more than a window ahead of the clock"
+            "timestamps should be at most one window ahead of the clock"
         );
         self.model.timestamp = last;
         (Ok(String::new()), Ok(String::new()))
@@ -327,19 +328,20 @@ impl Pair {
         if self.rng.chance(0.5) {
             self.stored = self.scheduler.snapshot();
         }
-        // Reports are not kept, only what they said of region and leader.
+        // Heartbeat statistics are lost on restart. Only the region metadata and leader are
+        // persisted.
         for info in &mut self.model.regions {
             let (region, leader) = (info.region.clone(), info.leader);
             *info = RegionInfo { region, leader, ..RegionInfo::default() };
         }
-        // The window that was open counts as used up.
+        // A restart skips the rest of the TSO window.
         let last = self.scheduler.tso(self.now, 1).unwrap().value;
         assert!(self.model.timestamp < last);
         self.model.timestamp = last;
         (Ok(String::new()), Ok(String::new()))
     }
 
-    /// Asks everything there is to ask.
+    /// Compares the results of all read requests with the model.
     fn compare(&mut self) {
         let (scheduler, model) = (&self.scheduler, &self.model);
         assert_eq!(scheduler.is_bootstrapped().value, model.bootstrapped);
@@ -432,7 +434,7 @@ impl Model {
         Ok(())
     }
 
-    /// The smallest wish of a service but `gc_worker`.
+    /// Returns the lowest unexpired service safe point, excluding `gc_worker`.
     fn barrier(&self, seconds: u64) -> u64 {
         let others = self.services.iter().filter(|(service, ..)| service != b"gc_worker");
         let alive = others.filter(|(_, _, last)| seconds <= *last);
@@ -454,7 +456,7 @@ impl Model {
         }
         self.services.retain(|(_, _, last)| seconds <= *last);
         for (service, safe_point, _) in &mut self.services {
-            // Nobody reads what is gone.
+            // The txn safe point is never below the GC safe point.
             if service == b"gc_worker" {
                 *safe_point = self.gc.max(*safe_point);
             }
@@ -469,7 +471,7 @@ impl Model {
         if ttl <= 0 {
             self.services.retain(|(known, ..)| known != service);
         } else if service == b"gc_worker" {
-            // It goes no further than the others let it, and never back.
+            // The txn safe point never passes a barrier and never moves backwards.
             let allowed = self.barrier(seconds).min(safe_point);
             let gc_worker = self.services.iter_mut().find(|(known, ..)| known == service).unwrap();
             gc_worker.1 = gc_worker.1.max(allowed);
@@ -489,14 +491,14 @@ impl Model {
 }
 
 type Expected = Result<String, &'static str>;
-/// What the scheduler answered and what the model says.
+/// The scheduler's result and the model's expected result.
 type Outcome = (Expected, Expected);
 
 fn peer(id: u64, store: u64) -> Peer {
     Peer { id: PeerId(id), store_id: StoreId(store), role: PeerRole::Voter }
 }
 
-/// An answer as text; `()` is nothing.
+/// Formats a response for comparison. A `()` value becomes an empty string.
 fn shown<T: std::fmt::Debug>(answer: Result<Answer<T>>) -> Expected {
     match answer {
         Ok(answer) => {

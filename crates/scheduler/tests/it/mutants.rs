@@ -1,8 +1,10 @@
-//! Known bugs that can be switched on. `sim scheduler mutants` and `sim store mutants` see that each is found.
+//! Checks the mutant tables. `sim scheduler mutants` and `sim store mutants` verify that each
+//! mutant is detected.
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
-/// Each switch in the code is in one of the tables, and each of their rows is a switch.
+/// Every `mutant!` name in the source must be listed in a table, and every table entry must appear
+/// in the source.
 #[test]
 fn the_tables_of_mutants_are_complete() {
     let (mut switches, mut folders) = (BTreeSet::new(), vec![PathBuf::from("src")]);

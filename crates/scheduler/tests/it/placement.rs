@@ -1,11 +1,18 @@
-//! Golden scripts of placement: a cluster in a few lines, then what the scheduler decides about it, drawn to be read.
+//! Golden script tests for scheduling. Each script describes a small cluster and shows the
+//! scheduler's decisions.
 //!
-//! Each file under `tests/golden/placement` shows one property, which its first line states. `UPDATE_GOLDENFILES=1 cargo
-//! test -p scheduler --test it placement::` writes the outcomes anew; commit only a difference that you can explain.
+//! Each file under `tests/golden/placement` tests one property, which is stated on its first line.
+//! To regenerate the expected output, run
+//! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it placement::`. Commit only differences
+//! that you can explain.
 //!
-//! Peers are `STORE` with a mark: `1*` leads, `4l` is a learner, `4i` and `4d` come and go in a joint change. Drawn,
-//! they have their ids before: `11@1*`. Region 1 begins with the peers 11@1, 12@2 and so on; `new@4` has no id yet.
-//! Nothing happens by itself: `check` and `balance` ask for one decision and change nothing, `run` lets time pass.
+//! A peer is written as its store id with an optional suffix: `1*` is the leader, `4l` a learner,
+//! `4i` an incoming voter and `4d` a demoting voter. The output prefixes the peer id, as in
+//! `11@1*`. The initial peers of region 1 are `11@1`, `12@2` and so on, and `new@4` is a peer that
+//! has no id yet.
+//!
+//! The scheduler only runs when a script tells it to. `check` and `balance` print one decision
+//! without changing anything, and `run` advances time with the scheduling loop running.
 
 mod board;
 mod draw;
@@ -19,12 +26,13 @@ use types::{KeyRange, Region, RegionEpoch, RegionId, StoreId};
 use board::Board;
 use draw::{draw_change, draw_info, draw_operator, draw_region, parse_change, parse_peers};
 
-/// The script language.
+/// The commands available in the scripts.
 #[derive(goldenscript::Command)]
 enum Command {
-    /// Stores that are well. Example: stores 1-4
+    /// Registers a range of healthy stores. Example: stores 1-4
     Stores(String),
-    /// One store: what it says of itself, and what it is pretended to hold (MiB). Example: store 4 weight=160 labels=zone=a
+    /// Sets a store's metadata, statistics and overridden load, with the weight in MiB. Example:
+    /// store 4 weight=160 labels=zone=a
     Store {
         id: u64,
         #[arg(key)]
@@ -52,7 +60,8 @@ enum Command {
         #[arg(key)]
         labels: Option<String>,
     },
-    /// A region as its leader reports it; size in MiB. Example: region 1 "1* 2 3" keys=a-m size=10 pending="3" down="2:1900"
+    /// Defines a region and sends its heartbeat, with the size in MiB. Example: region 1 "1* 2 3"
+    /// keys=a-m size=10 pending="3" down="2:1900"
     Region {
         id: u64,
         peers: String,
@@ -69,7 +78,7 @@ enum Command {
         #[arg(key, optional)]
         term: u64,
     },
-    /// Settings. Example: set max=5 style=one-by-one labels=zone,host
+    /// Changes scheduling settings. Example: set max=5 style=one-by-one labels=zone,host
     Set {
         #[arg(key)]
         max: Option<u32>,
@@ -92,33 +101,35 @@ enum Command {
         #[arg(key)]
         isolation: Option<String>,
     },
-    /// Time passes in which the scheduler does nothing but take heartbeats. Example: pass 40
+    /// Advances time by the given seconds and sends heartbeats, without running the scheduling
+    /// loop. Example: pass 40
     Pass(u64),
-    /// Time passes in which it works; shows what it asks for. Example: run 30
+    /// Runs the scheduling loop for the given seconds and prints the steps that it sends. Example:
+    /// run 30
     Run(f64),
-    /// What it would do about the replicas of a region, or of all. Example: check 1
+    /// Prints the checkers' decision for one region, or for all regions. Example: check 1
     Check(Option<u64>),
-    /// Which move it would make. Example: balance region
+    /// Prints the decision of the region or leader balancer. Example: balance region
     Balance(String),
-    /// Which stores take part in what.
+    /// Prints the filter results for each store.
     Filters,
-    /// The leader of a region reports it as it is. Example: report 1
+    /// Resends a region's heartbeat. Example: report 1
     Report(u64),
-    /// The leader of a region does what it was told last, and reports. Example: do 1
+    /// Executes the last step sent to a region and sends its heartbeat. Example: do 1
     Do(u64),
-    /// The leaders of all regions do what they were told, again and again, and those who lag behind catch up.
+    /// Executes steps on all regions until none are left. New peers catch up immediately.
     DoAll,
-    /// Nothing is heard of a region's leader any more. Example: mute 1
+    /// Stops a region's periodic heartbeats. Example: mute 1
     Mute(u64),
-    /// Whoever lagged behind in a region has caught up; its leader reports. Example: caught_up 1
+    /// Clears a region's pending peers and sends its heartbeat. Example: caught_up 1
     CaughtUp(u64),
-    /// The stream of a store's reports has ended. Example: hang_up 2
+    /// Closes a store's region heartbeat stream. Example: hang_up 2
     HangUp(u64),
-    /// What is being done to a region. Example: operator 1
+    /// Prints a region's operator. Example: operator 1
     Operator(u64),
-    /// What is being done.
+    /// Prints all running operators.
     Operators,
-    /// Somebody wants a region changed. Example: admin 1 move=1-4
+    /// Adds an admin operator. Example: admin 1 move=1-4
     Admin {
         region: u64,
         #[arg(key)]
@@ -134,21 +145,21 @@ enum Command {
         #[arg(key)]
         split: Option<String>,
     },
-    /// A store is sent away. Example: remove_store 2
+    /// Starts decommissioning a store. Example: remove_store 2
     RemoveStore(u64),
-    /// That is taken back. Example: restore_store 2
+    /// Cancels the decommissioning of a store. Example: restore_store 2
     RestoreStore(u64),
-    /// What keeps a store from leaving. Example: obstacle 2
+    /// Prints what blocks the decommissioning of a store. Example: obstacle 2
     Obstacle(u64),
-    /// Stores that are gone for good are forgotten.
+    /// Purges all tombstone stores.
     Forget,
-    /// The stores and what they hold.
+    /// Lists the stores with their region and leader counts.
     ListStores,
-    /// The regions.
+    /// Lists all regions.
     ListRegions,
-    /// The oldest version of the stores.
+    /// Prints the lowest store version.
     OldestVersion,
-    /// A leader wants to split. Example: ask_split 1 count=2
+    /// Allocates ids for a region split. Example: ask_split 1 count=2
     AskSplit {
         region: u64,
         #[arg(key)]
@@ -156,13 +167,13 @@ enum Command {
         #[arg(key)]
         epoch: Option<String>,
     },
-    /// A leader has split. Example: report_split 9:a-g 1:g-m version=2
+    /// Reports a completed region split. Example: report_split 9:a-g 1:g-m version=2
     ReportSplit {
         regions: Vec<String>,
         #[arg(key)]
         version: Option<u64>,
     },
-    /// The scheduler is started again.
+    /// Restarts the scheduler from a snapshot.
     Restart,
 }
 
@@ -243,7 +254,7 @@ impl Board {
                 };
                 let pending = pending.split_whitespace().map(on).collect::<Fallible<_>>()?;
                 let down_peer = |text: &str| -> Fallible<_> {
-                    let (store, seconds) = text.split_once(':').ok_or("STORE:SECONDS")?;
+                    let (store, seconds) = text.split_once(':').ok_or("invalid down peer: expected STORE:SECONDS")?;
                     Ok((on(store)?, seconds.parse()?))
                 };
                 let down = down.split_whitespace().map(down_peer).collect::<Fallible<_>>()?;
@@ -285,7 +296,7 @@ impl Board {
                     Some("joint") => ChangeStyle::Joint,
                     Some("one-by-one") => ChangeStyle::OneByOne,
                     Some("direct") => ChangeStyle::Direct,
-                    Some(other) => return Err(format!("no style: {other}").into()),
+                    Some(other) => return Err(format!("unknown change style: {other}").into()),
                 };
                 config.leader_tolerance = tolerance.unwrap_or(config.leader_tolerance);
                 config.store_add_limit = add_limit.unwrap_or(config.store_add_limit);
@@ -317,7 +328,7 @@ impl Board {
                 let question = match what.as_str() {
                     "region" => Question::BalanceRegion,
                     "leader" => Question::BalanceLeader,
-                    other => return Err(format!("balance {other}?").into()),
+                    other => return Err(format!("unknown balancer: {other}").into()),
                 };
                 out = match self.decide(question) {
                     Some(plan) => format!("region {}: {}", plan.region, draw_operator(Some(&plan))),
@@ -330,7 +341,7 @@ impl Board {
                 out = self.report(info);
             }
             Command::Do(id) => {
-                let order = self.orders.get(id).ok_or("nothing was asked for")?.clone();
+                let order = self.orders.get(id).ok_or("no step was sent to this region")?.clone();
                 out = self.execute_order(*id, &order);
             }
             Command::DoAll => out = self.do_all(),
@@ -409,7 +420,7 @@ impl Board {
             }
             Command::ReportSplit { regions, version } => {
                 let regions = regions.iter().map(|text| -> Fallible<Region> {
-                    let (id, keys) = text.split_once(':').ok_or("ID:KEYS")?;
+                    let (id, keys) = text.split_once(':').ok_or("invalid region: expected ID:KEYS")?;
                     let (peers, _) = parse_peers(id.parse()?, "1 2 3")?;
                     let epoch = RegionEpoch { conf_ver: 1, version: version.unwrap_or(2) };
                     Ok(Region { id: RegionId(id.parse()?), range: parse_range(keys), epoch, peers })
@@ -431,11 +442,11 @@ fn shown<T>(answer: scheduler::Result<T>) -> String {
 }
 
 fn parse_epoch(text: &str) -> Fallible<RegionEpoch> {
-    let (conf_ver, version) = text.split_once('/').ok_or("an epoch is CONF_VER/VERSION")?;
+    let (conf_ver, version) = text.split_once('/').ok_or("invalid epoch: expected CONF_VER/VERSION")?;
     Ok(RegionEpoch { conf_ver: conf_ver.parse()?, version: version.parse()? })
 }
 
-/// `a-m`, `-m`, `a-`, or nothing for all keys.
+/// Parses a key range such as `a-m`, `-m` or `a-`. An empty string means the entire key range.
 fn parse_range(text: &str) -> KeyRange {
     let (start, end) = text.split_once('-').unwrap_or(("", ""));
     KeyRange::new(start.to_owned(), end.to_owned())
@@ -453,7 +464,7 @@ fn golden_scripts() {
     assert!(scripts.len() >= 40, "only {} scripts were found", scripts.len());
     for path in scripts {
         let text = fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("# "), "{} does not begin with its property", path.display());
+        assert!(text.starts_with("# "), "{} must start with a comment that states the tested property", path.display());
         println!("{}", path.display());
         goldenscript::run(&mut Board::new(), &path).unwrap();
     }

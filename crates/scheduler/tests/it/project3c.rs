@@ -1,14 +1,16 @@
-//! The course's project 3C, test by test: the names and what is expected are the course's. Where its description names
-//! no inputs, they follow from what is expected.
+//! The tests of the TinyKV course's project 3C, with the course's names and expectations. Where the
+//! course description gives no inputs, they are derived from the expected results.
 //!
-//! Where our scheduler differs from the course's, and what the tests do about it:
-//! - Ids begin with 1, since 0 is nobody's; sizes are bytes, counted as 1 MiB at least where stores are compared; a
-//!   region has at least one peer.
-//! - A learner comes, catches up, and takes the old peer's place in one step. The course adds a voter and removes the
-//!   old one: that is the style [`Direct`](ChangeStyle::Direct), which the four tests of balance use.
-//! - Replicas on a store that is gone are replaced after a while; in the course they stay there.
-//! - What a store is told is the result of its heartbeat. The course binds a stream to the store and looks there: here
-//!   2000 heartbeats come from 8 threads, and the one from store 1 is answered.
+//! This scheduler differs from the course's in the following ways:
+//! - Ids start at 1, since 0 is invalid. Sizes are in bytes, and a region counts as at least 1 MiB
+//!   for balancing. A region has at least one peer.
+//! - By default, a peer is moved by adding a learner and swapping it with the old peer once it has
+//!   caught up. The course adds a voter and then removes the old one. The four balancing tests
+//!   therefore use the [`Direct`](ChangeStyle::Direct) style.
+//! - Replicas on a down store are eventually replaced. In the course they are not.
+//! - An operator step is returned by the heartbeat call, whereas the course sends it on a stream
+//!   bound to the store. The concurrency test therefore sends 2000 heartbeats from 8 threads and
+//!   checks that only region 1's leader, on store 1, receives a step.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, thread, time::Duration};
 
@@ -28,7 +30,7 @@ use types::{
 
 const MIB: u64 = 1 << 20;
 
-/// A cluster of `n` stores that knows no regions yet.
+/// Returns a bootstrapped cluster with `n` stores and no regions.
 fn cluster(n: u64) -> Scheduler {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.bootstrap(store(1), Vec::new(), ApiMode::V1).unwrap();
@@ -46,7 +48,8 @@ fn peer(id: u64, store: u64) -> Peer {
     Peer { id: PeerId(id), store_id: StoreId(store), role: PeerRole::Voter }
 }
 
-/// `n` regions with `np` peers each, one key wide, in a circle on `n` stores; the first peer leads.
+/// Returns `n` single-key regions with `np` peers each, placed round-robin on `n` stores. The first
+/// peer is the leader.
 fn regions(n: u64, np: u64) -> Vec<RegionInfo> {
     let region = |i: u64| {
         let peers: Vec<Peer> = (0..np).map(|j| peer(1 + i * np + j, 1 + (i + j) % n)).collect();
@@ -66,7 +69,7 @@ fn regions(n: u64, np: u64) -> Vec<RegionInfo> {
 
 fn heartbeat(scheduler: &mut Scheduler, region: &RegionInfo) {
     let answer = scheduler.region_heartbeat(region.clone()).unwrap();
-    assert_eq!(answer.value, None, "nothing is wanted of it");
+    assert_eq!(answer.value, None, "no operator step was expected");
 }
 
 fn refused(scheduler: &mut Scheduler, region: &RegionInfo) {
@@ -74,7 +77,8 @@ fn refused(scheduler: &mut Scheduler, region: &RegionInfo) {
     assert!(matches!(refused, Error::StaleRegion { .. }), "{refused}");
 }
 
-/// What is known is exactly `regions`, by id, by key and by store.
+/// Checks that the region cache contains exactly `regions`, by id, by key and in the per-store
+/// counts.
 fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
     assert_eq!(scheduler.region_count().unwrap().value, regions.len());
     let mut held: BTreeMap<StoreId, StoreRegions> = BTreeMap::new();
@@ -105,8 +109,8 @@ fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
     }
 }
 
-/// Reports three regions of three peers one after the other, each as it is and then changed by `change`; both times all
-/// must be known as reported.
+/// Sends heartbeats for three regions in turn, first unchanged and then modified by `change`.
+/// Checks the cache after each heartbeat.
 fn changed_regions(change: impl Fn(&mut RegionInfo)) {
     let mut scheduler = cluster(3);
     let mut regions = regions(3, 3);
@@ -119,7 +123,8 @@ fn changed_regions(change: impl Fn(&mut RegionInfo)) {
     }
 }
 
-/// The same, but what `change` makes of a region is refused and changes nothing.
+/// Like `changed_regions`, but expects each modified heartbeat to be rejected as stale and to leave
+/// the cache unchanged.
 fn stale_regions(change: impl Fn(&mut RegionInfo)) {
     let mut scheduler = cluster(3);
     let regions = regions(3, 3);
@@ -219,7 +224,7 @@ fn test_region_change_approximate_size_3c() {
     changed_regions(|info| info.approximate_keys = 144_000);
 }
 
-/// Three regions of three peers that have reported.
+/// Returns a cluster that has received heartbeats for three regions with three peers each.
 fn three_by_three() -> (Scheduler, Vec<RegionInfo>) {
     let (mut scheduler, mut regions) = (cluster(3), regions(3, 3));
     for region in &mut regions {
@@ -257,7 +262,7 @@ fn test_region_get_stores_3c() {
         let on = region.region.peers.iter().map(|peer| peer.store_id);
         let found = on.map(|id| scheduler.get_store(id).unwrap().value.store.id);
         assert!(found.eq(region.region.peers.iter().map(|peer| peer.store_id)));
-        // Those that follow, and the one that leads.
+        // The followers' stores must be found too.
         let leader = region.leader.unwrap().store_id;
         let mut followers = region.region.peers.iter().filter(|peer| peer.store_id != leader);
         assert!(followers.all(|peer| scheduler.get_store(peer.store_id).is_ok()));
@@ -302,7 +307,8 @@ fn test_heartbeat_split_3c() {
     heartbeat(&mut scheduler, &whole);
     assert_eq!(by_key(&scheduler, "foo"), Some(whole));
 
-    // The new region has the left half and reports first: the right half is missing until its own report.
+    // The new region takes the left half and reports first, so the right half is missing until its
+    // own heartbeat.
     let (left, right) = (region(2, "", "m", 1), region(1, "m", "", 2));
     heartbeat(&mut scheduler, &left);
     assert_eq!(by_key(&scheduler, "a"), Some(left.clone()));
@@ -310,7 +316,7 @@ fn test_heartbeat_split_3c() {
     heartbeat(&mut scheduler, &right);
     assert_eq!(by_key(&scheduler, "z"), Some(right));
 
-    // Now the old region reports first: the new one is missing.
+    // In the next split the parent reports first, so the new region is missing until its heartbeat.
     let (middle, right) = (region(3, "m", "q", 1), region(1, "q", "", 3));
     heartbeat(&mut scheduler, &right);
     assert_eq!(by_key(&scheduler, "z"), Some(right));
@@ -320,7 +326,7 @@ fn test_heartbeat_split_3c() {
     assert_eq!(by_key(&scheduler, "n"), Some(middle));
 }
 
-/// Each region in two, the left half new.
+/// Splits each region in two. The left half gets a new region id.
 fn split(regions: &[RegionInfo], next_id: &mut u64) -> Vec<RegionInfo> {
     let mut halves = Vec::new();
     for region in regions {
@@ -341,7 +347,7 @@ fn split(regions: &[RegionInfo], next_id: &mut u64) -> Vec<RegionInfo> {
     halves
 }
 
-/// Each pair of regions in one, the left one's.
+/// Merges each pair of adjacent regions into the left one.
 fn merge(regions: &[RegionInfo]) -> Vec<RegionInfo> {
     let merged = |pair: &[RegionInfo]| {
         let mut merged = pair[0].clone();
@@ -353,7 +359,7 @@ fn merge(regions: &[RegionInfo]) -> Vec<RegionInfo> {
     regions.chunks(2).map(merged).collect()
 }
 
-/// All report, one after the other; in the end that is what is known.
+/// Sends a heartbeat for each region and checks that the cache ends up with exactly those regions.
 fn all_report(scheduler: &mut Scheduler, regions: &[RegionInfo]) {
     for region in regions {
         heartbeat(scheduler, region);
@@ -440,8 +446,9 @@ fn test_concurrent_handle_region_3c() {
             threads.into_iter().map(|thread| thread.join().unwrap()).sum()
         })
     };
-    assert_eq!(all(&regions), 0, "nothing is wanted");
-    // The leader of region 1, on store 1, is wanted to hand over. Of the second thousand heartbeats one is answered.
+    assert_eq!(all(&regions), 0, "no operator steps were expected");
+    // Transfer the leader of region 1 away from store 1. Exactly one of the next 1000 heartbeats
+    // must return a step.
     handle
         .run_blocking(|scheduler, now| {
             for store in 1..=3 {
@@ -459,7 +466,8 @@ fn test_concurrent_handle_region_3c() {
     assert_eq!(handle.run_blocking(|s, _| s.region_count()).unwrap(), 1000);
 }
 
-/// What the course calls a mock cluster: stores hold what they are said to hold.
+/// The equivalent of the course's mock cluster. Store loads are set directly instead of being
+/// computed from regions.
 struct Mock {
     scheduler: Scheduler,
     now: Duration,
@@ -482,7 +490,7 @@ impl Mock {
         let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count }).unwrap();
     }
 
-    /// A store that is up and holds so many regions of 10 MiB.
+    /// Adds a healthy store with the load of the given number of 10 MiB regions.
     fn add_region_store(&mut self, id: u64, regions: u64) {
         let _ = self.scheduler.put_store(store(id)).unwrap();
         self.update_region_count(id, regions);
@@ -508,7 +516,7 @@ impl Mock {
         assert_eq!(info.store.state, StoreState::Offline);
     }
 
-    /// A store is silent for longer than a store may be.
+    /// Stops a store's heartbeats and advances time past `max_store_down_time`.
     fn set_store_down(&mut self, id: u64, regions: &[RegionInfo]) {
         self.silent.push(id);
         self.now += Duration::from_secs(30 * 60 + 1);
@@ -516,7 +524,7 @@ impl Mock {
         regions.iter().for_each(|region| heartbeat(&mut self.scheduler, region));
     }
 
-    /// A region of 10 MiB that the first of these stores leads.
+    /// Adds a 10 MiB region with peers on `stores` and its leader on the first one.
     fn add_leader_region(&mut self, id: u64, stores: &[u64]) -> RegionInfo {
         let peers: Vec<Peer> = stores.iter().map(|&store| peer(10 * id + store, store)).collect();
         let leader = Some(peers[0]);
@@ -571,12 +579,12 @@ fn test_replicas_1_3c() {
     mock.add_leader_region(1, &[4]);
     check_transfer_peer_with_leader_transfer(mock.schedule(), 4, 1);
 
-    // The emptiest store is on its way out: the next one takes the peer.
+    // The least loaded store is offline, so the next one receives the peer.
     mock.set_store_offline(1);
     mock.update_region_count(2, 6);
     check_transfer_peer_with_leader_transfer(mock.schedule(), 4, 2);
 
-    // With fewer peers than there should be a region is not moved about.
+    // An under-replicated region is not balanced.
     mock.set_max_replicas(3);
     assert_eq!(mock.schedule(), None);
     mock.set_max_replicas(1);
@@ -590,11 +598,11 @@ fn test_replicas_3_3c() {
         mock.add_region_store(store, regions);
     }
     let region = mock.add_leader_region(1, &[2, 1, 3]);
-    // Store 1 holds most, but there is no store that could take its peer.
+    // Store 1 is the most loaded, but every other store already has a peer of the region.
     assert_eq!(mock.schedule(), None);
 
     mock.add_region_store(4, 14);
-    assert_eq!(mock.schedule(), None, "two regions of difference are not enough");
+    assert_eq!(mock.schedule(), None, "a difference of two regions should not trigger a move");
     mock.update_region_count(4, 13);
     check_transfer_peer(mock.schedule(), 1, 4);
     mock.add_region_store(5, 10);
@@ -602,7 +610,7 @@ fn test_replicas_3_3c() {
     mock.add_region_store(6, 2);
     check_transfer_peer(mock.schedule(), 1, 6);
 
-    // Stores that are down neither give nor take.
+    // Down stores are neither sources nor targets.
     mock.set_store_down(6, std::slice::from_ref(&region));
     check_transfer_peer(mock.schedule(), 1, 5);
     mock.set_store_down(5, std::slice::from_ref(&region));
@@ -625,7 +633,7 @@ fn test_replicas_5_3c() {
     mock.add_region_store(7, 5);
     check_transfer_peer(mock.schedule(), 5, 6);
 
-    // Another store holds most now, and its peer goes.
+    // The source changes when a different store becomes the most loaded.
     mock.update_region_count(1, 33);
     check_transfer_peer_with_leader_transfer(mock.schedule(), 1, 6);
     mock.update_region_count(1, 4);
@@ -639,7 +647,7 @@ fn test_replace_pending_region_3c() {
     for (store, regions) in [(1, 16), (2, 7), (3, 15), (4, 10)] {
         mock.add_region_store(store, regions);
     }
-    // Store 1 holds most. Of its three regions the one in which its peer lags behind is moved.
+    // Store 1 is the most loaded. Of its three regions, the one with a pending peer there is moved.
     mock.add_leader_region(1, &[1, 2, 3]);
     mock.add_leader_region(2, &[1, 2, 3]);
     let mut region = mock.add_leader_region(3, &[2, 1, 3]);

@@ -1,5 +1,6 @@
-//! A scheduler that was started from disk: it asks its stores what they have seen before it hands out ids and timestamps.
-//! Old copies of its log, clocks that are set and stores that lose power are in the simulator (`sim store`).
+//! Tests id and TSO recovery, in which a restarted scheduler waits for the stores' high-water marks
+//! before it allocates. Stale backups, clock jumps and store power failures are covered by the
+//! simulator (`sim store`).
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ fn region(id: u64, peer: u64) -> Region {
     }
 }
 
-/// A scheduler with these stores that was started from disk.
+/// Returns a scheduler with the given number of stores that has just restarted and is in recovery.
 fn restarted(stores: u64) -> (Scheduler, Now) {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.alloc_id(10).unwrap();
@@ -66,7 +67,7 @@ fn ids_and_timestamps_wait_for_every_store_and_nothing_else_does() {
         assert_eq!(scheduler.get_region(b"k").unwrap().value.unwrap().region, region(1, 10));
     }
     hears(&mut scheduler, now, 3, Seen::default());
-    assert_eq!(next_id(&mut scheduler), Some(1001), "the log is good: no id is skipped");
+    assert_eq!(next_id(&mut scheduler), Some(1001), "a current log should resume right after its id window");
     assert_eq!(scheduler.tso(now, 1).unwrap().value.physical_ms(), now.wall_ms);
     assert_eq!(scheduler.take_lesson(), None);
 }
@@ -79,10 +80,10 @@ fn silent_stores_are_waited_for_and_not_for_ever() {
     scheduler.tick(later(9));
     assert_eq!(next_id(&mut scheduler), None);
     scheduler.tick(later(10));
-    assert_eq!(next_id(&mut scheduler), Some(1_001_001), "the log counts as well");
+    assert_eq!(next_id(&mut scheduler), Some(1_001_001), "ids should skip ahead from the end of the logged window");
     let lesson = scheduler.take_lesson().unwrap();
     assert_eq!((lesson.was_behind, lesson.silent), (false, vec![StoreId(2), StoreId(3)]));
-    // One that knows more comes late.
+    // A store reports a higher id after recovery has finished.
     hears(&mut scheduler, later(60), 3, Seen { id: 7_000_000, ..Seen::default() });
     assert_eq!(next_id(&mut scheduler), Some(8_000_000));
     assert!(scheduler.take_lesson().unwrap().was_behind);
@@ -95,7 +96,7 @@ fn a_new_cluster_waits_for_nobody() {
     assert_eq!(next_id(&mut scheduler), Some(1));
 }
 
-/// Stores of the first release do not know that they are asked.
+/// Stores running the first release do not report high-water marks.
 #[test]
 fn reports_of_regions_teach_their_ids() {
     let (mut scheduler, now) = restarted(1);
@@ -109,7 +110,7 @@ fn reports_of_regions_teach_their_ids() {
     scheduler.tick(Now { monotonic: now.monotonic + limits::LEARNING_MAX, ..now });
     assert_eq!(next_id(&mut scheduler), Some(1_004_444));
     let _ = scheduler.region_heartbeat(report(6_000_000, 4444, 6)).unwrap();
-    assert_eq!(next_id(&mut scheduler), Some(7_000_000), "also when it is late");
+    assert_eq!(next_id(&mut scheduler), Some(7_000_000), "a heartbeat after recovery should also advance the allocator");
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn safe_points_and_the_kind_of_data_do_not_go_back() -> Result<()> {
     hears(&mut scheduler, now, 1, Seen { safe_point, key_mode, ..Seen::default() });
     assert_eq!(scheduler.gc_safe_point()?.value, safe_point);
     assert_eq!(scheduler.latch_key_mode(KeyMode::Raw)?.value, KeyMode::Txn);
-    // A backup of what is gone is refused.
+    // A backup's service safe point below the recovered GC safe point is ignored.
     let wish = TimeStamp(safe_point.0 - 1);
     let smallest = scheduler.update_service_safe_point(now, b"backup", 60, wish)?.value;
     assert_eq!((&smallest.service[..], smallest.safe_point), (&b"gc_worker"[..], safe_point));
@@ -154,7 +155,7 @@ fn a_copy_that_is_younger_than_its_window_repeats_no_timestamp() {
         scheduler.tso(now, 1).unwrap().value
     };
     let last = start_copy(TimeStamp::ZERO);
-    assert!(last < start_copy(last), "the same copy comes back");
+    assert!(last < start_copy(last), "restoring the same backup twice should not repeat a timestamp");
 }
 
 #[test]

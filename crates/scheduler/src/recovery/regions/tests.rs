@@ -1,10 +1,12 @@
-//! Each test is a cluster in a few lines, and what becomes of it.
+//! Unsafe recovery planning tests. Each one describes a small cluster and checks the resulting
+//! plan.
 
 use types::{ClusterId, PeerId};
 
 use super::*;
 
-/// A region with peers such as `1 2 3L`: stores, learners with an L, incoming voters with an I, demoted ones with a D.
+/// Builds a region from a list of store ids such as `1 2 3L`. The suffix `L` marks a learner, `I`
+/// an incoming voter and `D` a demoting voter.
 fn region(
     id: u64,
     (start, end): (&str, &str),
@@ -29,7 +31,7 @@ fn region(
     }
 }
 
-/// What a store has: regions, and the term and index of the last entry of each.
+/// Builds a store inventory from regions and the term and index of each one's last log entry.
 fn store(id: u64, replicas: &[(&Region, (u64, u64))]) -> Inventory {
     let replica = |(region, (term, index)): &(&Region, (u64, u64))| {
         let last = LogPoint { term: *term, index: *index };
@@ -48,7 +50,7 @@ fn gone(stores: &[u64]) -> BTreeSet<StoreId> {
     stores.iter().copied().map(StoreId).collect()
 }
 
-/// Who goes on with which region.
+/// Returns the region id and store id of each forced leader in the plan.
 fn heirs(plan: &RegionsPlan) -> Vec<(u64, u64)> {
     plan.alone.iter().map(|alone| (alone.region.id.0, alone.store.0)).collect()
 }
@@ -84,7 +86,8 @@ fn the_furthest_log_goes_on_whoever_has_it() {
 
 #[test]
 fn in_a_joint_state_either_half_can_be_lost() {
-    // 1 and 2 vote in both halves, 3 and 4 in the new one, 5 and 6 in the old one.
+    // Stores 1 and 2 are voters in both configurations, 3 and 4 only in the new one, and 5 and 6
+    // only in the old one.
     let joint = region(1, ("", ""), (9, 1), "1 2 3I 4I 5D 6D");
     for (lost, is_lost) in
         [(&[3, 4][..], true), (&[5, 6], true), (&[1], false), (&[3, 5], false), (&[1, 5], true)]
@@ -126,7 +129,7 @@ fn regions_that_nobody_has_begin_again_on_one_store_however_full_it_gets() {
     };
     assert_eq!(plan.empty, [empty("m", "t", 5), empty("t", "", 7)]);
     assert_eq!((plan.healthy, plan.alone.len(), plan.waiting.len()), (1, 0, 0));
-    // One has begun, and of the other nobody has heard yet.
+    // The first region has been created. The second must still be planned on the same store.
     let begun = region(9, ("m", "t"), (1, 5), "1");
     let left = [store(1, &[(&whole, (6, 9)), (&begun, (6, 6))]), second, store(6, &[])];
     assert_eq!(plan_regions(&gone(&[3, 4, 5]), &left, &known).empty, [empty("t", "", 7)]);
@@ -141,10 +144,10 @@ fn who_has_not_heard_of_a_split_keeps_all_keys_unless_others_live_there() {
     let plan = plan_regions(&gone(&[2, 3]), &only, &[left_part.clone(), right.clone()]);
     let [alone] = &plan.alone[..] else { panic!("{plan:?}") };
     assert_eq!(alone.region.range, KeyRange::all());
-    assert!(2 < alone.region.epoch.version, "the scheduler knows later ones");
+    assert!(2 < alone.region.epoch.version, "the epoch should supersede the scheduler's cached regions");
     assert!(plan.empty.is_empty());
 
-    // The right part has moved away, and lives.
+    // The right half has moved to other stores and still has a quorum.
     let moved = region(2, ("m", ""), (9, 2), "4 5 6");
     let replica = [(&moved, (7, 7))];
     let left = [only[0].clone(), store(4, &replica), store(5, &replica), store(6, &replica)];
@@ -156,7 +159,7 @@ fn who_has_not_heard_of_a_split_keeps_all_keys_unless_others_live_there() {
 
 #[test]
 fn a_region_that_moves_from_store_to_store_is_not_taken_for_lost() {
-    // It was asked of store 2 before the region came, and of store 1 after it had left.
+    // Store 2 was queried before the region arrived, and store 1 after it had left.
     let moving = region(1, ("", ""), (4, 1), "2");
     let left = [store(1, &[]), store(2, &[])];
     let plan = plan_regions(&gone(&[3]), &left, std::slice::from_ref(&moving));
@@ -172,5 +175,5 @@ fn what_is_lost_is_known_from_the_scheduler_alone() {
         |stores: &[u64], known: &[&Region]| is_anything_lost(&gone(stores), known.iter().copied());
     assert!(!lost(&[3], &[&left_part, &right]));
     assert!(lost(&[1, 4], &[&left_part, &right]));
-    assert!(lost(&[], &[&right]), "keys without a region");
+    assert!(lost(&[], &[&right]), "a gap in the key range should need recovery");
 }

@@ -1,4 +1,4 @@
-//! A machine: a disk, clocks, and a member while it runs.
+//! A simulated machine that runs one scheduler member, with its own disk and clocks.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -11,29 +11,29 @@ use scheduler::{
 use types::{ApiMode, ClusterId};
 
 const CLUSTER: ClusterId = ClusterId(7);
-/// Short, so that scripts see states that take the place of a log.
+/// The log compaction threshold. It is small so that the scripts exercise snapshots.
 const LOG_BYTES: u64 = 400;
-/// What clocks on the wall show when a script begins.
+/// The wall-clock time at the start of a script, in Unix milliseconds.
 pub(crate) const BEGIN_MS: u64 = 1000 * 3_600_000;
 
-/// A machine.
+/// A simulated machine.
 pub(crate) struct Machine {
     disk: SimFs,
-    /// Who lives there. `None`: nobody yet.
+    /// The member whose data is on the disk, or `None` if the disk is empty.
     member: Option<Member>,
-    /// What runs there.
+    /// The running process, or `None` if the machine is down.
     pub(crate) process: Option<Process>,
-    /// How far its clock on the wall is from the truth.
+    /// The offset of the wall clock from true time, in milliseconds.
     pub(crate) wall_error_ms: i64,
-    /// How fast its other clock runs, in thousandths.
+    /// The rate of the monotonic clock, in thousandths of true time.
     rate: u64,
 }
 
-/// A process with a member.
+/// A running scheduler member.
 pub(crate) struct Process {
     pub(crate) core: Replicated,
     pub(crate) storage: Storage,
-    /// What is being written.
+    /// The disk write that is in flight.
     pub(crate) task: Option<Task>,
 }
 
@@ -52,7 +52,7 @@ impl Machine {
         }
     }
 
-    /// What time it is there.
+    /// Returns this machine's clock readings at the given true time.
     pub(crate) fn now(&self, time: Duration) -> Now {
         let wall_ms = BEGIN_MS + time.as_millis() as u64;
         let monotonic = time * u32::try_from(self.rate).unwrap() / 1000;
@@ -63,7 +63,7 @@ impl Machine {
         Arc::new(self.disk.clone())
     }
 
-    /// Begins a cluster.
+    /// Initializes the disk as the first member of a new cluster.
     pub(crate) fn found(&mut self, member: Member) {
         let scheduler = Scheduler::new(CLUSTER, ApiMode::V1);
         let (records, position) = (scheduler.snapshot(), scheduler.position());
@@ -71,7 +71,7 @@ impl Machine {
         self.member = Some(member);
     }
 
-    /// Begins a member that others have taken in.
+    /// Wipes the disk and initializes it for a member that was added to a group.
     pub(crate) fn join(&mut self, member: Member) {
         self.disk = empty_disk();
         let records = [Record::Created { cluster_id: CLUSTER, api_mode: ApiMode::V1 }];
@@ -79,7 +79,7 @@ impl Machine {
         self.member = Some(member);
     }
 
-    /// Starts what the disk remembers.
+    /// Starts the member from the state on disk.
     pub(crate) fn start(&mut self, time: Duration, rng: &mut Rng) {
         let settings = Settings {
             member: self.member.clone().unwrap(),
@@ -93,7 +93,7 @@ impl Machine {
         self.process = Some(Process { core, storage, task: None });
     }
 
-    /// The process dies, in the middle of what is being written, or before, or after.
+    /// Kills the process. An in-flight disk write completes, but the member is not notified.
     pub(crate) fn kill(&mut self) {
         let Some(Process { mut storage, task, .. }) = self.process.take() else { return };
         if let Some(task) = task {
@@ -103,7 +103,7 @@ impl Machine {
 }
 
 impl Process {
-    /// The member was deposed: it goes on with what its disk remembers.
+    /// Reloads a deposed leader from disk.
     pub(crate) fn begin_again(mut self, now: Now) -> Process {
         let (storage, past) = split(self.storage.reopen().unwrap());
         self.core.begin_again(past, now).unwrap();

@@ -1,4 +1,5 @@
-//! A scheduler and the cluster that it is told about.
+//! The test harness for the scheduling scripts: a scheduler and a simulated cluster that sends it
+//! heartbeats.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +16,11 @@ use types::{ApiMode, ClusterId, RegionId, StoreId};
 
 use super::draw::{draw_info, draw_order, draw_region};
 
-/// A store as it says of itself.
+/// A simulated store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Machine {
     pub(crate) stats: StoreStats,
-    /// Nothing is heard of it.
+    /// Whether the store has stopped sending heartbeats.
     pub(crate) silent: bool,
 }
 
@@ -27,11 +28,11 @@ pub(super) struct Board {
     pub(crate) scheduler: Scheduler,
     pub(crate) stores: BTreeMap<u64, Machine>,
     pub(crate) pretended: BTreeMap<StoreId, Pretended>,
-    /// What was reported last.
+    /// The last heartbeat of each region.
     pub(crate) regions: BTreeMap<u64, RegionInfo>,
-    /// What was asked for last.
+    /// The last operator step sent to each region.
     pub(crate) orders: BTreeMap<u64, Order>,
-    /// Regions whose leaders are silent.
+    /// The regions that have stopped sending periodic heartbeats.
     pub(crate) muted: BTreeSet<u64>,
     now: Duration,
     rng: Rng,
@@ -40,7 +41,7 @@ pub(super) struct Board {
 impl Board {
     pub(crate) fn new() -> Board {
         let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
-        // Ids of regions, stores and peers that scripts name are far below.
+        // Skip the low ids, which the scripts use for regions, stores and peers.
         let _ = scheduler.alloc_id(999).unwrap();
         Board {
             scheduler,
@@ -58,7 +59,7 @@ impl Board {
         Store { id: StoreId(id), address: format!("host{id}"), ..Store::default() }
     }
 
-    /// A store registers; the first one begins the cluster.
+    /// Registers a store. The first one bootstraps the cluster.
     pub(crate) fn put_store(&mut self, id: u64) -> scheduler::Result<()> {
         let store = self.store(id);
         if self.scheduler.is_bootstrapped().value {
@@ -82,12 +83,12 @@ impl Board {
         let now = self.clock();
         let machine = &self.stores[&id];
         if !machine.silent {
-            // A tombstone is refused, which is not what these scripts are about.
+            // Heartbeats from tombstone stores are rejected, which is irrelevant to these scripts.
             let _ = self.scheduler.store_heartbeat(now, machine.stats.clone());
         }
     }
 
-    /// The leader of a region reports; what it is asked for.
+    /// Sends a region heartbeat and returns the formatted step or error from the response.
     pub(crate) fn report(&mut self, info: RegionInfo) -> String {
         let id = info.region.id.0;
         self.regions.insert(id, info.clone());
@@ -111,7 +112,7 @@ impl Board {
         out
     }
 
-    /// The leader does as it is told.
+    /// Executes a step as the region leader would, then sends a heartbeat.
     pub(crate) fn execute_order(&mut self, id: u64, order: &Order) -> String {
         let mut info = self.regions[&id].clone();
         if let Err(why) = testing::execute(&mut info, &order.instruction, true) {
@@ -122,7 +123,7 @@ impl Board {
         format!("{drawn}\n{next}")
     }
 
-    /// Everything that was asked for is done, until nothing is asked for any more.
+    /// Executes pending steps until the scheduler sends no more.
     pub(crate) fn do_all(&mut self) -> String {
         let mut out = String::new();
         while let Some((id, order)) = self.orders.pop_first() {
@@ -144,7 +145,7 @@ impl Board {
         stores.into_iter().for_each(|id| self.store_heartbeat(id));
     }
 
-    /// All regions report whose leader can.
+    /// Sends a heartbeat for every unmuted region whose leader's store is still sending heartbeats.
     fn report_all(&mut self) -> String {
         let regions: Vec<RegionInfo> = self.regions.values().cloned().collect();
         let mut out = String::new();
@@ -168,7 +169,8 @@ impl Board {
         self.report_all();
     }
 
-    /// Time passes; what is asked for, and what comes to an end, at its time. What is asked for again is left out.
+    /// Runs the scheduling loop for `time`. Returns a timeline of new steps and finished operators,
+    /// omitting resent steps.
     pub(crate) fn run_for(&mut self, time: Duration) -> String {
         let (begin, end) = (self.now, self.now + time);
         let mut out = String::new();

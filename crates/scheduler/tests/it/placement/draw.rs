@@ -1,4 +1,4 @@
-//! How scripts spell peers, changes and orders.
+//! Parses and formats the scripts' notation for peers, changes and operator steps.
 
 use std::error::Error;
 
@@ -9,7 +9,8 @@ use types::{Bytes, Peer, PeerId, PeerRole, StoreId, key};
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
-/// `1* 2 3l`: the peers of a region, and its leader. The peer of region 1 on store 2 has the id 12.
+/// Parses a peer list such as `1* 2 3l` into the peers and the leader. A peer's id is ten times the
+/// region id plus the store id.
 pub(crate) fn parse_peers(region: u64, text: &str) -> Fallible<(Vec<Peer>, Option<Peer>)> {
     let (mut peers, mut leader) = (Vec::new(), None);
     for word in text.split_whitespace() {
@@ -23,7 +24,7 @@ pub(crate) fn parse_peers(region: u64, text: &str) -> Fallible<(Vec<Peer>, Optio
                 'l' => peer.role = PeerRole::Learner,
                 'i' => peer.role = PeerRole::IncomingVoter,
                 'd' => peer.role = PeerRole::DemotingVoter,
-                other => return Err(format!("a peer with mark {other}?").into()),
+                other => return Err(format!("unknown peer suffix: {other}").into()),
             }
         }
         peers.push(peer);
@@ -32,7 +33,7 @@ pub(crate) fn parse_peers(region: u64, text: &str) -> Fallible<(Vec<Peer>, Optio
     Ok((peers, leader))
 }
 
-/// The change that one of the keys of `admin` means.
+/// Parses the arguments of the `admin` command into a change.
 pub(crate) fn parse_change(
     [add, remove, promote, to, transfer, split]: [&Option<String>; 6],
 ) -> Fallible<Change> {
@@ -44,7 +45,7 @@ pub(crate) fn parse_change(
     } else if let Some(text) = promote {
         Change::Promote { store: store(text)? }
     } else if let Some(text) = to {
-        let (from, to) = text.split_once('-').ok_or("FROM-TO")?;
+        let (from, to) = text.split_once('-').ok_or("invalid move: expected FROM-TO")?;
         Change::Replace { from: store(from)?, to: store(to)? }
     } else if let Some(text) = transfer {
         Change::TransferLeader { to: store(text)? }
@@ -52,7 +53,7 @@ pub(crate) fn parse_change(
         let keys = text.split_whitespace().map(|key| Bytes::from(key.to_owned()));
         Change::Split { keys: keys.collect() }
     } else {
-        return Err("admin wants what?".into());
+        return Err("no change given to the admin command".into());
     })
 }
 
@@ -68,6 +69,7 @@ pub(crate) fn draw_change(change: &Change) -> String {
     }
 }
 
+/// Formats an operator, for example
 /// `make-up-replica [region,replica]: add learner new@4; promote learner new@4`.
 pub(crate) fn draw_operator(operator: Option<&OperatorInfo>) -> String {
     let Some(operator) = operator else { return "nothing".to_owned() };
@@ -76,7 +78,7 @@ pub(crate) fn draw_operator(operator: Option<&OperatorInfo>) -> String {
     format!("{} [{}]: {steps}", operator.desc, operator.kinds.join(","))
 }
 
-/// The same with how it stands.
+/// Formats an operator together with its status and progress.
 pub(crate) fn draw_info(info: &OperatorInfo) -> String {
     let status = match info.status {
         Status::Running => format!("running, {} of {} steps done", info.done, info.steps.len()),
@@ -116,7 +118,7 @@ fn draw_peer_change(change: &PeerChange) -> String {
     format!("{what} {}@{}", change.peer.id, change.peer.store_id)
 }
 
-/// `region 1 [a, m) 2/1: 11@1* 12@2 1000@4l(lags)`.
+/// Formats a region, for example `region 1 [a, m) 2/1: 11@1* 12@2 1000@4l(lags)`.
 pub(crate) fn draw_region(info: &RegionInfo) -> String {
     let bound = |bytes: &[u8], open: &str| {
         if bytes.is_empty() { open.to_owned() } else { key::display(bytes) }
