@@ -1,4 +1,4 @@
-//! A whole cluster inside the caller's process.
+//! An in-process cluster that serves TiKV clients over the network.
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -12,7 +12,8 @@ use types::{ApiMode, Code, limits};
 
 use crate::{Error, Result};
 
-/// How to start a [`Cluster`]. Made by [`Cluster::builder`]; ports are free ones unless set.
+/// Configures and starts a [`Cluster`]. Created by [`Cluster::builder`]. By default, all servers
+/// listen on ephemeral ports.
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
     config: Config,
@@ -28,25 +29,27 @@ impl ClusterBuilder {
         ClusterBuilder { config, threads: 1 }.in_memory()
     }
 
-    /// How many stores. Beyond the first, each takes the ports after those of the one before, if they are not free ones.
+    /// Sets the number of stores. If the configuration has fixed ports, the stores listen on
+    /// consecutive ports starting there.
     pub fn stores(mut self, stores: usize) -> ClusterBuilder {
         self.config.node.stores = stores;
         self
     }
 
-    /// How many scheduler members. One of three may be lost, in theory: here they share a process.
+    /// Sets the number of scheduler members. All members run in this process, so more members add
+    /// no real fault tolerance.
     pub fn schedulers(mut self, schedulers: usize) -> ClusterBuilder {
         self.config.node.schedulers = schedulers;
         self
     }
 
-    /// Keeps nothing. The default.
+    /// Keeps all data in memory, so that it is lost when the cluster stops. This is the default.
     pub fn in_memory(mut self) -> ClusterBuilder {
         self.config.storage.engine = EngineKind::Memory;
         self
     }
 
-    /// Keeps its data in `dir`, which is created if it is missing.
+    /// Persists data in `dir`. The directory is created if it does not exist.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> ClusterBuilder {
         self.config.node.data_dir = dir.into();
         if self.config.storage.engine == EngineKind::Memory {
@@ -55,28 +58,31 @@ impl ClusterBuilder {
         self
     }
 
-    /// Which commands it takes. Fixed when the data directory is created.
+    /// Sets the API mode, which determines the requests that the cluster accepts. The mode cannot
+    /// be changed once the data directory has been created.
     pub fn api(mut self, api: ApiMode) -> ClusterBuilder {
         self.config.storage.api = api;
         self
     }
 
-    /// Where the scheduler listens; this is what clients dial. Port 0 takes a free one.
+    /// Sets the scheduler's listen address, which is the endpoint for clients. Port 0 selects an
+    /// ephemeral port.
     pub fn scheduler_addr(mut self, addr: impl Into<String>) -> ClusterBuilder {
         self.config.scheduler.addr = addr.into();
         self
     }
 
-    /// Every other setting.
+    /// Modifies the [`Config`] directly, for settings that have no builder method.
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> ClusterBuilder {
         change(&mut self.config);
         self
     }
 
-    /// Starts it on threads of its own, and returns when clients may dial it.
+    /// Starts the cluster on its own threads, and returns once it is ready to serve clients.
     ///
     /// # Errors
-    /// A taken port, or a data directory that is locked, damaged or of something else.
+    /// Returns an error if a port is in use, or if the data directory is locked, is corrupt or
+    /// holds foreign data.
     pub async fn start(self) -> Result<Cluster> {
         let runtime = crate::runtime(self.threads)?;
         let server = runtime
@@ -91,9 +97,11 @@ impl ClusterBuilder {
     }
 }
 
-/// A cluster in this process: a scheduler and stores that any TiKV client may dial. Several can run side by side.
+/// An in-process cluster: a scheduler and stores that any TiKV client can connect to. A process can
+/// run several clusters at once.
 ///
-/// Dropping it stops its threads at once, as a kill would; [`Cluster::shutdown`] stops it in order.
+/// Dropping the cluster stops its threads immediately, like a crash. Use [`Cluster::shutdown`] to
+/// stop it gracefully.
 #[derive(Debug)]
 pub struct Cluster {
     config: Box<Config>,
@@ -102,44 +110,48 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster to configure.
+    /// Returns a builder for an in-memory cluster on ephemeral ports.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder::new()
     }
 
     fn ready(&self) -> Ready {
-        self.server.as_ref().expect("runs until shutdown takes it").ready()
+        self.server.as_ref().expect("server should be running until shutdown").ready()
     }
 
-    /// What clients dial: the schedulers' addresses.
+    /// Returns the addresses of the scheduler members. Pass them to a TiKV client as its PD
+    /// endpoints.
     pub fn endpoints(&self) -> Vec<String> {
         addresses(&self.config.scheduler.addr, &self.ready().schedulers)
     }
 
-    /// The stores' addresses.
+    /// Returns the gRPC addresses of the stores.
     pub fn stores(&self) -> Vec<String> {
         addresses(&self.config.server.addr, &self.ready().stores)
     }
 
-    /// The addresses of the stores' HTTP servers.
+    /// Returns the addresses of the stores' HTTP status servers.
     pub fn status_addresses(&self) -> Vec<String> {
         addresses(&self.config.server.status_addr, &self.ready().statuses)
     }
 
-    /// A client of this cluster, with its certificate if it has one.
+    /// Connects a client to this cluster. If TLS is enabled, the client uses the cluster's own
+    /// certificate.
     pub async fn client(&self) -> Result<Client> {
-        let server = self.server.as_ref().expect("runs until shutdown takes it");
+        let server = self.server.as_ref().expect("server should be running until shutdown");
         let security = server.security().clone();
         Ok(Client::with_security(self.endpoints(), client::Options::default(), security).await?)
     }
 
-    /// Resolves when a failure of the disk has stopped the cluster; what was acknowledged is safe.
+    /// Waits until a disk failure stops the cluster, and returns the error. Acknowledged writes
+    /// remain durable.
     pub async fn stopped(&self) -> Error {
-        let cause = self.server.as_ref().expect("runs until shutdown takes it").stopped().await;
+        let cause = self.server.as_ref().expect("server should be running until shutdown").stopped().await;
         Error::new(cause.code, cause.message)
     }
 
-    /// Takes no new requests, finishes those under way, makes everything durable and stops.
+    /// Shuts down gracefully: stops accepting requests, drains in-flight requests and flushes all
+    /// data to disk.
     pub async fn shutdown(mut self) -> Result<()> {
         let (Some(server), Some(runtime)) = (self.server.take(), self.runtime.take()) else {
             return Ok(());
@@ -159,12 +171,14 @@ impl Drop for Cluster {
     }
 }
 
-/// The addresses of the sockets that were opened for the setting `listen`, with its host name if it has one.
+/// Formats the addresses that were bound for the configured address `listen`, keeping its host name
+/// if it has one.
 fn addresses(listen: &str, bound: &[SocketAddr]) -> Vec<String> {
     bound.iter().map(|bound| as_configured(listen, *bound)).collect()
 }
 
-/// Ends a runtime from anywhere, also from inside another one, where waiting is forbidden.
+/// Shuts down a runtime without blocking. Unlike dropping it, this is allowed inside another
+/// runtime.
 pub(crate) fn stop_runtime(runtime: Arc<Runtime>) {
     if let Some(runtime) = Arc::into_inner(runtime) {
         runtime.shutdown_background();

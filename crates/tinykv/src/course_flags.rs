@@ -1,22 +1,26 @@
-//! The course's way to write flags, as Go's `flag` package reads it: one dash or two, `-x v` or `-x=v`.
+//! Support for Go-style flags, as used by the TinyKV course binaries: one dash or two, and either
+//! `-x v` or `-x=v`.
 //!
-//! [`normalise`] turns such a command line into clap's form before clap sees it; everything else, messages included,
-//! is clap's. It knows no flags of its own: it asks the clap command which ones take a value.
+//! [`normalise`] rewrites such a command line into clap's syntax. Clap then does the parsing and
+//! reports any errors. This module defines no flags. It inspects the clap command to find out which
+//! flags take a value.
 //!
-//! Differences from Go that remain: none in what is accepted. A word that is no flag ends the flags, and what follows
-//! is an error, since the course's programs take none.
+//! The accepted syntax is the same as that of Go's `flag` package. The first non-flag argument ends
+//! flag parsing. The remaining arguments are an error, because the course binaries take no
+//! positional arguments.
 
 use std::ffi::{OsStr, OsString};
 
 use clap::Command;
 
-/// `-addr x --path=y` becomes `--addr=x --path=y`. The first argument is the program's name and stays.
+/// Rewrites Go-style flags for clap: `-addr x --path=y` becomes `--addr=x --path=y`. The first
+/// argument is the program name and is left unchanged.
 pub fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut args = args.into_iter();
     let mut normal: Vec<OsString> = args.next().into_iter().collect();
     while let Some(arg) = args.next() {
         let Some(flag) = flag_of(&arg) else {
-            // The end of the flags: `--` makes clap see words, whatever they look like.
+            // Flag parsing ends here. After `--`, clap treats every argument as positional.
             normal.push("--".into());
             normal.extend((arg != "--").then_some(arg));
             normal.extend(args);
@@ -36,14 +40,16 @@ pub fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) ->
     normal
 }
 
-/// The name of a flag, with its value if it has `=`: what follows one dash or two.
+/// Strips one or two leading dashes from `arg`, leaving `name` or `name=value`. Returns `None` if
+/// `arg` is not a flag.
 fn flag_of(arg: &OsStr) -> Option<&str> {
     let rest = arg.to_str()?.strip_prefix('-')?;
     let name = rest.strip_prefix('-').unwrap_or(rest);
     (!name.is_empty()).then_some(name)
 }
 
-/// Whether the next argument is the flag's value. A truth value is never: `-x false` is a flag and a word.
+/// Returns whether the flag consumes the next argument as its value. Boolean flags never do:
+/// `-x false` is a flag followed by a positional argument.
 fn takes_value(command: &Command, name: &str) -> bool {
     command.get_arguments().any(|arg| {
         let is_it = arg.get_long_and_visible_aliases().is_some_and(|names| names.contains(&name));
@@ -51,15 +57,15 @@ fn takes_value(command: &Command, name: &str) -> bool {
     })
 }
 
-/// Reads a truth value as Go does.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 ///
 /// # Errors
-/// It is none.
+/// Returns an error if `text` is not one of the spellings that Go accepts.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("one of true, false".to_owned()),
+        _ => Err("expected true or false".to_owned()),
     }
 }
 

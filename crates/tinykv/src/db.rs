@@ -1,4 +1,4 @@
-//! A database inside the caller's process, without a network.
+//! An embedded database that runs in the current process and opens no sockets.
 
 use std::{path::Path, sync::Arc};
 
@@ -9,62 +9,69 @@ use types::{ApiMode, ApiVersion, Bytes, Code, ErrorClass, PeerId, Region, Reques
 
 use crate::{Cf, Error, Result, cluster::stop_runtime};
 
-/// How often something is tried again whose region changes, and how long it waits before that.
+/// The maximum number of retries after a transient region error. Retries are `RETRY_INTERVAL`
+/// apart.
 const ATTEMPTS_MAX: u32 = 5_000;
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(1);
 
-/// Bytes of a kind and the id of a keyspace, at the front of a key in API mode v2.
+/// The length of the key prefix in API mode v2: one mode byte and a three-byte keyspace ID.
 const KEYSPACE_PREFIX: usize = 4;
 
-/// How to open a [`Db`].
+/// Configures and opens a [`Db`]. Created by [`Db::builder`].
 #[derive(Clone, Debug)]
 pub struct DbBuilder {
     config: Config,
 }
 
 impl DbBuilder {
-    /// Budget for caches and buffers together.
+    /// Sets the combined memory budget for caches and buffers, in bytes.
     pub fn memory_limit(mut self, bytes: u64) -> DbBuilder {
         self.config.memory.limit = server::config::ByteSize(bytes);
         self
     }
 
-    /// Stores values with a time to live (API mode v1ttl). Fixed when the database is created.
+    /// Enables TTL support (API mode v1ttl). The mode cannot be changed once the database has been
+    /// created.
     pub fn with_ttl(mut self) -> DbBuilder {
         self.config.storage.api = ApiMode::V1Ttl;
         self
     }
 
-    /// Every other setting.
+    /// Modifies the [`Config`] directly, for settings that have no builder method.
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> DbBuilder {
         change(&mut self.config);
         self
     }
 
-    /// Opens the database in `dir`, creating it if it is missing.
+    /// Opens the database in `dir`, creating it if it does not exist.
     ///
     /// # Errors
-    /// The folder is in use by another process, damaged, of a newer format, or of something else.
+    /// Returns an error if the directory is in use by another process, is corrupt, has a newer
+    /// format or holds foreign data.
     pub fn open(mut self, dir: impl AsRef<Path>) -> Result<Db> {
         self.config.node.data_dir = dir.as_ref().to_path_buf();
         let runtime = crate::runtime(1)?;
         let config = self.config;
-        // On a thread of the runtime, since the caller's may belong to another one, which forbids waiting.
+        // Start the server on the new runtime and wait on a channel. `block_on` would panic if the
+        // calling thread belongs to another runtime.
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         runtime.spawn(async move {
             let _ = sender.send(Server::start(config, Roles::ALL).await);
         });
         let server =
-            receiver.recv().map_err(|_| Error::new(Code::Bug, "the start did not end"))??;
-        let storage = server.storage().expect("has the store's role").clone();
+            receiver.recv().map_err(|_| Error::new(Code::Bug, "database startup task exited without a result"))??;
+        let storage = server.storage().expect("server should have the store role").clone();
         Ok(Db { storage, server: Some(server), runtime: Some(Arc::new(runtime)) })
     }
 }
 
-/// A database: ordered keys and values, on disk, in this process. Writes return once they are durable; those of
-/// several threads share a sync. Its folder is that of a whole cluster, which `tinykv dev --data DIR` serves later.
+/// An embedded, ordered key-value database on disk.
 ///
-/// In API mode v2 keys carry their keyspace prefix, as clients send them.
+/// Writes return once they are durable. Concurrent writes from several threads share an fsync. The
+/// directory has the same layout as a cluster's data directory, so `tinykv dev --data DIR` can
+/// serve it later.
+///
+/// In API mode v2, keys must include the keyspace prefix, as they do on the wire.
 #[derive(Debug)]
 pub struct Db {
     storage: Storage,
@@ -73,26 +80,26 @@ pub struct Db {
 }
 
 impl Db {
-    /// A database to configure.
+    /// Returns a builder for opening a database with custom settings.
     pub fn builder() -> DbBuilder {
         let mut config = Config::default();
         config.storage.engine = EngineKind::Fjall;
-        // No sockets.
+        // Empty addresses disable the listeners.
         config.server.addr = String::new();
         config.server.status_addr = String::new();
         config.scheduler.addr = String::new();
         DbBuilder { config }
     }
 
-    /// Opens the database in `dir` with default settings, creating it if it is missing.
+    /// Opens the database in `dir` with default settings, creating it if it does not exist.
     ///
     /// # Errors
-    /// As [`DbBuilder::open`].
+    /// Returns the same errors as [`DbBuilder::open`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Db> {
         Db::builder().open(dir)
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         let key = key.as_ref();
         self.at(key, |context| self.storage.view()?.raw_get(context, "", key))
@@ -103,7 +110,8 @@ impl Db {
         self.put_for(key, value, 0)
     }
 
-    /// Sets `key` to `value` for `ttl_s` seconds; 0 is for good.
+    /// Sets `key` to `value` with a TTL of `ttl_s` seconds. A TTL of 0 means that the key never
+    /// expires.
     pub fn put_for(
         &self,
         key: impl Into<Bytes>,
@@ -116,14 +124,16 @@ impl Db {
         })
     }
 
-    /// Removes `key`, if it is there.
+    /// Deletes `key`. Does nothing if the key does not exist.
     pub fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
         self.at(&key, |context| self.storage.raw_delete(context, "", key.clone()).wait())
     }
 
-    /// Sets `key` to `new` (`None`: removes it) if its value is `expected` (`None`: if there is none). Returns
-    /// whether it did, and the value that was there.
+    /// Atomically sets `key` to `new` if its current value equals `expected`.
+    ///
+    /// An `expected` of `None` requires that the key does not exist. A `new` of `None` deletes the
+    /// key. Returns whether the swap succeeded, and the previous value.
     pub fn compare_and_swap(
         &self,
         key: impl Into<Bytes>,
@@ -138,9 +148,11 @@ impl Db {
         Ok((swapped.succeeded, swapped.previous))
     }
 
-    /// Up to `limit` pairs from `start` up to but without `end` (empty: no bound), in order.
+    /// Returns up to `limit` key-value pairs in the range `[start, end)`, in key order. An empty
+    /// `end` means no upper bound.
     ///
-    /// All of them are in memory together; to go on, scan from behind the last key.
+    /// The whole result is held in memory. To fetch the next page, scan again from just after the
+    /// last key returned.
     pub fn scan(
         &self,
         start: impl Into<Bytes>,
@@ -167,7 +179,7 @@ impl Db {
         }
     }
 
-    /// Removes every key from `start` up to but without `end` (empty: no bound).
+    /// Deletes all keys in the range `[start, end)`. An empty `end` means no upper bound.
     pub fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<()> {
         let (mut start, end): (Bytes, Bytes) = (start.into(), end.into());
         loop {
@@ -190,12 +202,13 @@ impl Db {
         }
     }
 
-    /// Makes everything durable and stops. Dropping does the same without telling of a failure.
+    /// Flushes all data to disk and closes the database. Dropping the database does the same, but
+    /// ignores errors.
     pub fn close(mut self) -> Result<()> {
         self.stop()
     }
 
-    /// Does something where `key` lies.
+    /// Runs `operation` against the region that contains `key`.
     fn at<T>(
         &self,
         key: &[u8],
@@ -204,7 +217,8 @@ impl Db {
         self.in_region(key, what).map(|(done, _)| done)
     }
 
-    /// Does something in the region of `key`, again if that changes meanwhile; returns the region too.
+    /// Runs `operation` against the region that contains `key`, retrying on transient region
+    /// errors. Returns the output and the region.
     fn in_region<T>(
         &self,
         key: &[u8],
@@ -251,14 +265,15 @@ impl Db {
         }
     }
 
-    /// The key that a user knows at the end of the region of `start`; `None`: nothing more is to be looked for.
+    /// Converts `bound`, the end key of the region that contains `start`, to a user key. Returns
+    /// `None` if a range operation should not continue into the next region.
     fn user_bound(&self, start: &[u8], bound: &Bytes) -> Option<Bytes> {
         if bound.is_empty() {
             return None;
         }
         match self.storage.ident().api {
             ApiMode::V1 | ApiMode::V1Ttl => Some(bound.clone()),
-            // Nothing leaves the keyspace in which it begins.
+            // A range operation never leaves the keyspace of its start key.
             ApiMode::V2 => types::key::decode_exact(bound)
                 .filter(|bound| bound.get(..KEYSPACE_PREFIX) == start.get(..KEYSPACE_PREFIX))
                 .map(Bytes::from),
@@ -276,18 +291,19 @@ impl Db {
         });
         let stopped = receiver.recv();
         stop_runtime(runtime);
-        stopped.map_err(|_| Error::new(Code::Bug, "the stop did not end"))
+        stopped.map_err(|_| Error::new(Code::Bug, "database shutdown task exited before completing"))
     }
 }
 
-/// Whether a region was being cut, or was not led yet.
+/// Returns whether the error is worth retrying, e.g. because the region is splitting or has no
+/// leader yet.
 fn is_passing(error: &storage::Error) -> bool {
     matches!(error.class(), ErrorClass::Reroute | ErrorClass::BackOff)
 }
 
 impl Drop for Db {
     fn drop(&mut self) {
-        // A failure here was, or will be, the answer to a write.
+        // Safe to ignore: a failure that affects a write is reported to the caller of that write.
         let _ = self.stop();
     }
 }

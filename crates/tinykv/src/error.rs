@@ -1,11 +1,12 @@
-//! What can go wrong in an embedded cluster or database.
+//! The error type of the embedding API.
 
 use types::{Code, ErrorClass};
 
-/// The result of a call into an embedded cluster or database.
+/// The result of an operation on an embedded cluster or database.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What can go wrong. Its text is one line that says what failed; [`Error::help`] says what to do.
+/// An error from an embedded cluster or database. It displays as one line that describes the
+/// failure. [`Error::help`] returns the remedy.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message} [{code}]")]
 pub struct Error {
@@ -19,22 +20,23 @@ impl Error {
         Error { code, message: message.into(), class: None }
     }
 
-    /// The row of the catalogue (`tinykv explain CODE`).
+    /// Returns the error code. `tinykv explain CODE` describes each code.
     pub fn code(&self) -> Code {
         self.code
     }
 
-    /// Whether the same call may succeed later without anybody doing anything.
+    /// Returns whether the same call may succeed later without operator intervention.
     pub fn is_retryable(&self) -> bool {
         self.code.entry().retryable
     }
 
-    /// Whether it is not known if a write took place. Repeat only what may happen twice.
+    /// Returns whether the outcome of a write is unknown. In that case, retry the write only if it
+    /// is idempotent.
     pub fn is_undetermined(&self) -> bool {
         self.class == Some(ErrorClass::Undetermined)
     }
 
-    /// What to do about it.
+    /// Returns the suggested remedy for this error.
     pub fn help(&self) -> &'static str {
         self.code.entry().remedy
     }

@@ -1,7 +1,8 @@
-//! A TiKV-compatible key-value store: the product, as a library and as three binaries.
+//! A TiKV-compatible key-value store. This crate provides the embedding API and the three binaries.
 //!
-//! - [`Cluster`] is a scheduler and a store inside the caller's process, which any TiKV client may dial: for tests.
-//! - [`Db`] is the same store without a network: for programs that keep their data with them.
+//! - [`Cluster`] runs a scheduler and stores in the current process and accepts connections from
+//!   any TiKV client. It is intended for tests.
+//! - [`Db`] runs the same store without networking, as an embedded database.
 //!
 //! ```
 //! # fn main() -> tinykv::Result<()> {
@@ -33,7 +34,8 @@ pub use types::{ApiMode, Cf};
 use tokio::runtime::{Builder, Runtime};
 use types::Code;
 
-/// A runtime of the given number of threads, named so that they can be told apart in the machine's tools.
+/// Builds a Tokio runtime with `threads` workers. The threads are named so that tools such as `top`
+/// can identify them.
 fn runtime(threads: usize) -> Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(threads)

@@ -1,4 +1,5 @@
-//! `tinykv-server`: a store with the course's flags; see `tinykv-server -help`.
+//! The `tinykv-server` binary: a store that accepts the TinyKV course's flags. See
+//! `tinykv-server -help`.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

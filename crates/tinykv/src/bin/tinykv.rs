@@ -1,4 +1,5 @@
-//! `tinykv`: the product. Everything is a subcommand; see `tinykv help`.
+//! The `tinykv` binary, which provides the server and all client and admin tools as subcommands.
+//! See `tinykv help`.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

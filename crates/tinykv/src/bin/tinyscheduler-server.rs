@@ -1,4 +1,5 @@
-//! `tinyscheduler-server`: a scheduler with the course's flags; see `tinyscheduler-server -help`.
+//! The `tinyscheduler-server` binary: a scheduler that accepts the TinyKV course's flags. See
+//! `tinyscheduler-server -help`.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

@@ -15,20 +15,19 @@ use super::{
     pd::{self, Method},
 };
 
-/// The entry that holds the txn safe point. It is not a barrier, and cannot be removed.
+/// The service safe point entry that holds the txn safe point. It is not a barrier, and cannot be
+/// removed.
 const GC_WORKER: &str = "gc_worker";
 
 /// An expiry time after this one (the year 9999) means that the barrier never expires.
 const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 
-/// Arguments of `tinykv barriers`.
+/// Arguments for `tinykv barriers`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
     tinykv barriers               list the barriers\n  \
-    tinykv barriers remove NAME   remove one; needs the role admin\n\n\
-    A GC barrier (service safe point) stops garbage collection from removing the versions that a backup or another client \
-    still needs. Each backup leaves the barrier tinykv-backup-NAME for two days, so that the next backup can be incremental. \
-    After its removal, a running backup can fail, and the next backup may have to read all data.")]
+    tinykv barriers remove NAME   remove a barrier (requires the admin role)\n\n\
+    A GC barrier (service safe point) stops garbage collection from removing MVCC versions that a backup or another client still needs. Each backup leaves the barrier tinykv-backup-NAME in place for two days, so that the next backup can be incremental. If you remove that barrier, a running backup can fail, and the next backup may have to read all data.")]
 pub(super) struct BarriersArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -38,20 +37,21 @@ pub(super) struct BarriersArgs {
 enum Action {
     /// Remove a barrier, so that garbage collection can advance past it.
     Remove {
-        /// The name of the barrier.
+        /// Name of the barrier to remove.
         name: String,
     },
 }
 
-/// A GC barrier. This is also the JSON form, so fields are only ever added.
+/// A GC barrier. The struct is serialized as JSON output, so fields may be added but not renamed or
+/// removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Barrier {
     name: String,
     /// Garbage collection keeps the versions that a read at this timestamp needs.
     safe_point: u64,
-    /// How far the safe point is in the past.
+    /// The age of the safe point, relative to the current wall-clock time.
     age_seconds: u64,
-    /// `None` if the barrier never expires.
+    /// The time until the barrier expires, or `None` if it never expires.
     expires_in_seconds: Option<u64>,
 }
 
@@ -61,12 +61,12 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
     let Some(Action::Remove { name }) = args.action else {
         return Ok(io::stdout().lock().write_all(show(&barriers, global.output).as_bytes())?);
     };
-    // The table shows names escaped, so both spellings are accepted.
+    // The table shows names escaped, so accept both the escaped and the raw name.
     let is_named = |found: &&Barrier| found.name == name || escape(found.name.as_bytes()) == name;
     let Some(barrier) = barriers.iter().find(is_named) else {
         return Err(CliError::new(Code::InvalidRequest, format!("no GC barrier is named {name}"))
             .with_cause("The name is misspelled, or the barrier has expired or was removed.")
-            .with_remedy("`tinykv barriers` lists the barriers"));
+            .with_remedy("run `tinykv barriers` to list the barriers"));
     };
     let encoded: String = barrier.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
     block_on(pd::ask(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
@@ -76,12 +76,12 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Asks the scheduler for the barriers. The oldest comes first.
+/// Fetches the GC barriers from the scheduler, oldest first.
 pub(super) async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
     Ok(parse(&pd::ask(global, Method::Get, "gc/safepoint").await?, now_ms))
 }
 
-/// Reads the response to `GET gc/safepoint`.
+/// Parses the response to `GET gc/safepoint`.
 pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
     let barrier = |entry: &Value| {
         let name = entry["service_id"].as_str().filter(|name| *name != GC_WORKER)?;
@@ -100,7 +100,7 @@ pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
     barriers
 }
 
-/// Formats barriers. The result is empty if there are none.
+/// Formats `barriers` for output. Returns an empty string if there are none.
 pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
     let row = |barrier: &Barrier, seconds: fn(u64) -> String| {
         vec![
@@ -112,7 +112,7 @@ pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
     };
     match format {
         Format::Json => {
-            let line = |barrier| serde_json::to_string(barrier).expect("it is valid JSON") + "\n";
+            let line = |barrier| serde_json::to_string(barrier).expect("barrier should serialize to JSON") + "\n";
             barriers.iter().map(line).collect()
         }
         Format::Plain => {
@@ -128,7 +128,7 @@ pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
     }
 }
 
-/// A duration in its two largest units.
+/// Formats a duration using its two largest units, e.g. `3h 20m`.
 fn span(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match (days, hours, minutes) {

@@ -1,4 +1,5 @@
-//! `tinykv cert`: an authority for a small cluster, and certificates for its nodes and clients.
+//! `tinykv cert`: creates a certificate authority (CA) for a small cluster, and issues node and
+//! client certificates.
 
 use std::{
     io::{self, Write as _},
@@ -22,24 +23,22 @@ use super::{
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Clocks of other machines may be behind by so much.
+/// How far certificates are backdated, to tolerate clock skew between machines.
 const BEFORE: Duration = DAY;
 
-/// By these names a node is dialled from its own machine.
+/// The loopback names that every node certificate includes, so that local clients can connect.
 const OWN_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Arguments of `tinykv cert`.
+/// Arguments for `tinykv cert`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "An encrypted cluster, from nothing:\n  \
+#[command(after_long_help = "To set up TLS for a new cluster, create a CA and issue certificates:\n  \
     tinykv cert ca --dir tls\n  \
     tinykv cert issue --dir tls --name node1 --role peer --host 10.0.0.1\n  \
     tinykv cert issue --dir tls --name app --role write\n\n\
-    Each node gets ca.pem and its own two files, and so does each client:\n  \
+    Give each node and each client ca.pem and its own certificate and key:\n  \
     tinykv start --ca ca.pem --cert node1.pem --key node1-key.pem ...\n  \
     tinykv get hello --ca ca.pem --cert app.pem --key app-key.pem\n\n\
-    Every certificate may do everything, unless nodes know the roles: give them roles.toml, too, and \
-    --config security.roles-path=roles.toml. Files that change are taken over by running nodes. ca-key.pem stays where it \
-    is: whoever has it can make certificates that the cluster takes.")]
+    By default, every certificate has full access. To enforce roles, copy roles.toml to each node and start the node with --config security.roles-path=roles.toml. Running nodes reload these files when they change. Do not distribute ca-key.pem: anyone who has it can issue certificates that the cluster trusts.")]
 pub(super) struct CertArgs {
     #[command(subcommand)]
     command: CertCommand,
@@ -47,49 +46,53 @@ pub(super) struct CertArgs {
 
 #[derive(Debug, Subcommand)]
 enum CertCommand {
-    /// Make an authority: ca.pem and ca-key.pem.
+    /// Create a certificate authority (ca.pem and ca-key.pem).
     Ca {
-        /// Its folder; created if it is missing.
+        /// Directory to write the CA files to. It is created if it does not exist.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// How long it is good.
+        /// Validity period of the CA certificate, in days.
         #[arg(long, value_name = "N", default_value_t = 3650, value_parser = value_parser!(u32).range(1..))]
         days: u32,
     },
-    /// Issue a certificate: NAME.pem and NAME-key.pem; and write its role into roles.toml. One of the same name is replaced.
+    /// Issue a node or client certificate (NAME.pem and NAME-key.pem).
+    ///
+    /// The certificate's role is recorded in roles.toml. An existing certificate with the same name
+    /// is replaced.
     Issue {
-        /// The folder of the authority.
+        /// Directory that contains the CA. The new files are written there too.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// Whose it is.
+        /// Name of the node or client. It is used as the certificate's common name and in the file
+        /// names.
         #[arg(long, value_name = "NAME")]
         name: String,
-        /// What it may do, and what it is for: a node is a peer.
+        /// Role to grant to the certificate. Use peer for nodes.
         #[arg(long, value_enum)]
         role: Role,
-        /// Only keys that begin with this, for the roles read and write.
+        /// Restrict access to keys with this prefix. Valid only with the read and write roles.
         #[arg(long, value_name = "KEY", value_parser = parse_key)]
         prefix: Option<Key>,
-        /// A host name, IPv4 address or IPv6 address at which others dial the node, without a port. May be repeated. Loopback
-        /// addresses are always included.
+        /// Host name, IPv4 address or IPv6 address at which the node is reached, without a port.
+        /// May be repeated. Node certificates always include the loopback addresses.
         #[arg(long = "host", value_name = "HOST", value_delimiter = ',')]
         hosts: Vec<String>,
-        /// How long it is good.
+        /// Validity period of the certificate, in days.
         #[arg(long, value_name = "N", default_value_t = 1095, value_parser = value_parser!(u32).range(1..))]
         days: u32,
     },
 }
 
-/// Who gets a certificate.
+/// The role granted to a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// A client that reads.
+    /// A client with read-only access.
     Read,
-    /// A client that reads and writes.
+    /// A client with read and write access.
     Write,
-    /// Somebody who looks after the cluster.
+    /// A cluster administrator.
     Admin,
-    /// A node.
+    /// A cluster node (store or scheduler member).
     Peer,
 }
 
@@ -104,13 +107,13 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
         }
         CertCommand::Issue { dir, name, role, prefix, mut hosts, days } => {
             match &prefix {
-                // A script whose variable is empty must not give away all keys.
+                // An unset variable in a script must not grant access to all keys.
                 Some(Key(key)) if key.is_empty() => {
-                    return Err(CliError::usage("--prefix is empty: leave it out for all keys"));
+                    return Err(CliError::usage("--prefix must not be empty; omit it to grant access to all keys"));
                 }
                 Some(_) if !matches!(role, Role::Read | Role::Write) => {
                     let message =
-                        "--prefix is for the roles read and write: the others are for all keys";
+                        "--prefix requires the read or write role; the admin and peer roles always cover all keys";
                     return Err(CliError::usage(message));
                 }
                 _ => {}
@@ -140,7 +143,8 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// What the operator needs to know about a certificate that was just issued.
+/// Returns the notes to print after issuing a certificate: how to enforce roles, and a warning if
+/// the CA is near or past its expiry.
 fn advice(files: Files, roles: &Path, now: Duration) -> String {
     let mut text = format!(
         "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; without it, every \
@@ -156,7 +160,8 @@ fn advice(files: Files, roles: &Path, now: Duration) -> String {
     text
 }
 
-/// What was made, as the options and settings that name it.
+/// Formats the paths of the created files. Plain and JSON output label each path with the option or
+/// setting that takes it.
 fn made(files: &[(&str, PathBuf)], format: Format) -> String {
     let line = |(what, path): &(&str, PathBuf)| format!("{what}\t{}\n", path.display());
     match format {
@@ -169,12 +174,13 @@ fn made(files: &[(&str, PathBuf)], format: Format) -> String {
     }
 }
 
-/// Gives a name a role, in place of the one that it had. Other lines stay as they are.
+/// Sets the role of `name` in the roles file, replacing any previous role. Other lines are
+/// preserved.
 fn write_role(file: &Path, name: &str, role: Role, prefix: Option<&Key>) -> io::Result<()> {
     let old = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            "# name in a certificate = what it may do: read, write, admin, or peer, which nodes are\n".to_owned()
+            "# Maps each certificate name to its role: read, write, admin, or peer (for nodes).\n".to_owned()
         }
         Err(error) => return Err(error),
     };
@@ -188,16 +194,16 @@ fn with_role(text: &str, name: &str, role: Role, prefix: Option<&Key>) -> String
         line.split_once('=').is_none_or(|(key, _)| key.trim().trim_matches('"') != name)
     };
     let others: String = text.lines().filter(is_other).map(|line| format!("{line}\n")).collect();
-    let role = role.to_possible_value().expect("every role has a name");
+    let role = role.to_possible_value().expect("every role should have a name");
     let prefix = prefix.map(|Key(key)| format!(" {}", escape(key))).unwrap_or_default();
-    // A string of JSON is one of TOML, too.
+    // A JSON string is also a valid TOML string.
     format!("{others}\"{name}\" = {}\n", json!(format!("{}{prefix}", role.get_name())))
 }
 
 fn failed(error: tls::Error) -> CliError {
     CliError::new(error.code(), error.to_string())
-        .with_cause("The authority or the certificate could not be made.")
-        .with_remedy("`tinykv cert --help` has examples")
+        .with_cause("The CA or the certificate could not be created.")
+        .with_remedy("see `tinykv cert --help` for examples")
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
-//! `tinykv bench competition`: the course's competition, on a cluster of this process.
+//! `tinykv bench competition`: runs the TinyKV course's competition workload against an in-process
+//! cluster.
 //!
-//! Three stores, sixteen clients, a log that is compacted beyond 100 entries and regions that are cut beyond 300 bytes.
-//! Task `j` puts `x j y` under the client's two digits and the eight digits of `j`, and half of the tasks read it
-//! back. The keys of a client rise, so that every client writes at the right edge of its part and thousands of regions
-//! come about. The score is tasks per second.
+//! The workload uses three stores and sixteen clients. Raft logs are compacted beyond 100 entries,
+//! and regions split beyond 300 bytes. Task `j` puts the value `x j y` under a key made of the
+//! two-digit client number and the eight-digit `j`. Half of the tasks then read the key back. Each
+//! client's keys increase, so it always writes at the end of its key range, which creates thousands
+//! of regions. The score is tasks per second.
 
 use std::{
     io::Write,
@@ -23,13 +25,13 @@ use types::{Bytes, KeyRange, PeerRole, limits};
 use super::{CliError, Global, output::Format};
 use crate::Cluster;
 
-/// Stores of the cluster.
+/// The number of stores in the cluster.
 const STORES: usize = 3;
 
-/// Most regions that are counted.
+/// The maximum number of regions to fetch when listing them.
 const REGIONS_MAX: usize = 1_000_000;
 
-/// What a run came to.
+/// The results of a benchmark run.
 #[derive(Debug, serde::Serialize)]
 struct Report {
     tasks: u64,
@@ -119,7 +121,7 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
     Ok(report)
 }
 
-/// What the clients share.
+/// State shared by all client tasks.
 struct Shared {
     next: AtomicU64,
     tasks: u64,
@@ -127,7 +129,7 @@ struct Shared {
     clock: Arc<RealClock>,
 }
 
-/// What one client did.
+/// The put latencies and get count of one client.
 #[derive(Default)]
 struct Done {
     puts: Vec<Duration>,
@@ -146,18 +148,18 @@ async fn compete_alone(raw: RawClient, number: u32, shared: Arc<Shared>) -> Resu
         let key = Bytes::from(format!("{number:02}{task:08}"));
         raw.put(key.clone(), format!("x {task} y")).await?;
         done.puts.push(shared.clock.monotonic() - began);
-        // Half of them, whichever.
+        // Read back every second key. The workload does not specify which half is read.
         if task.is_multiple_of(2) {
             done.gets += 1;
             if raw.get(key.clone()).await?.is_none() {
-                let message = format!("{} was put and is not there", types::key::display(&key));
+                let message = format!("key {} not found after a successful put", types::key::display(&key));
                 return Err(CliError::new(types::Code::Bug, message));
             }
         }
     }
 }
 
-/// Waits until every key has as many replicas as there are stores.
+/// Waits until every region has a voter on every store.
 async fn until_replicated(client: &Client) -> Result<(), CliError> {
     loop {
         let regions = client.regions(KeyRange::all(), REGIONS_MAX).await?;

@@ -1,6 +1,7 @@
-//! `tinykv config show|check|sample`, and how every subcommand that needs a configuration gets it.
+//! `tinykv config show|check|sample`, and configuration loading for all subcommands.
 //!
-//! This is the one place that reads the file and the environment; `server::config` merges and judges them.
+//! Only this module reads the configuration file and the environment. `server::config` merges and
+//! validates the sources.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +25,7 @@ use super::{
     output::{Align, table},
 };
 
-/// Arguments of `tinykv config`.
+/// Arguments for `tinykv config`.
 #[derive(Debug, Args)]
 pub(super) struct ConfigArgs {
     #[command(subcommand)]
@@ -33,21 +34,21 @@ pub(super) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Every setting with its effective value: what `tinykv start` would run with here and now.
+    /// Print the effective value of every setting, as `tinykv start` would use it on this machine.
     Show {
-        /// Also say where each value came from.
+        /// Also print the source of each value, such as a flag, a file or the default.
         #[arg(long)]
         origin: bool,
-        /// What `tinykv dev` would run with instead.
+        /// Print the configuration of `tinykv dev` instead of `tinykv start`.
         #[arg(long)]
         dev: bool,
     },
-    /// Check a file without using it. Exit code 3 if something is wrong.
+    /// Validate a configuration file. Exits with code 3 if the file is invalid.
     Check {
-        /// The file.
+        /// Configuration file to validate.
         file: PathBuf,
     },
-    /// Print a file with every setting, its documentation and its default.
+    /// Print a sample configuration file that documents every setting and its default.
     Sample,
 }
 
@@ -75,12 +76,13 @@ pub(super) fn run(global: &Global, args: ConfigArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The configuration of this process: defaults, `--config-file`, environment, `--config`, and `flags` of the
-/// subcommand, in this order.
+/// Loads the configuration of this process. In increasing order of precedence, the sources are the
+/// defaults, `--config-file`, the environment, `--config` and the subcommand's `flags`.
 ///
 /// # Errors
-/// The file cannot be read, or a source is wrong; all problems at once, exit code 3 (7 if nothing is wrong but that
-/// this version cannot do it yet).
+/// Returns an error if the file cannot be read or a source is invalid. The error lists all problems
+/// and has exit code 3, or 7 if the only problems are features that this version does not
+/// implement.
 pub(super) fn load(
     global: &Global,
     base: Base,
@@ -99,20 +101,22 @@ pub(super) fn load(
     Ok(loaded)
 }
 
-/// Where a store finds its scheduler, if the command line or its variable says so.
+/// Returns the `scheduler.endpoints` override from `--endpoints` or `TINYKV_ENDPOINTS`, if either
+/// is set.
 pub(super) fn endpoints_flag(global: &Global) -> Option<Flag> {
     let named = &global.named_endpoints;
     let endpoints = || Flag::new("--endpoints", "scheduler.endpoints", named.join(","));
     (!named.is_empty()).then(endpoints)
 }
 
-/// How servers are spoken with: by TLS, if certificates are named.
+/// Loads the client's TLS settings. TLS is enabled if certificates are configured.
 pub(super) fn security(global: &Global) -> Result<Security, CliError> {
     let opened = client_settings(global)?.security.open();
     opened.map_err(|error| CliError::new(error.code(), error.to_string()))
 }
 
-/// What file, environment and flags say to a command that asks servers.
+/// Loads the settings for a client command from the configuration file, the environment and the
+/// flags.
 pub(super) fn client_settings(global: &Global) -> Result<ClientSettings, CliError> {
     let none = Roles { scheduler: false, store: false };
     Ok(ClientSettings::load(sources(global, Base::Server, none, Vec::new())?)?)
@@ -143,7 +147,7 @@ fn sources(
     })
 }
 
-/// The environment, without what is no text.
+/// Returns the environment variables, skipping those that are not valid Unicode.
 pub(super) fn environment() -> Vec<(String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -158,8 +162,8 @@ pub(super) fn read(path: &Path) -> Result<File, CliError> {
         Err(error) => {
             let message = format!("cannot read configuration file {}: {error}", path.display());
             Err(CliError::new(Code::InvalidSetting, message)
-                .with_cause("The file was named with --config-file or TINYKV_CONFIG_FILE.")
-                .with_remedy("check the path; `tinykv config sample` prints a file to begin with"))
+                .with_cause("The file was specified with --config-file or TINYKV_CONFIG_FILE.")
+                .with_remedy("check the path, or create a file with `tinykv config sample`"))
         }
     }
 }
@@ -239,7 +243,7 @@ fn checked(file: &Path, loaded: &Loaded, format: Format) -> String {
     }
 }
 
-/// A warning as people see it.
+/// Formats a configuration warning with its code and remedy.
 pub(super) fn warning_text(warning: &Problem) -> String {
     format!("warn[{}]: {warning}\n  try    {}\n", warning.code, warning.remedy())
 }

@@ -1,4 +1,5 @@
-//! Asks before something is done that can't be undone: at a terminal only, and never in a script.
+//! Confirmation prompts for irreversible operations. A prompt is shown only on a terminal, so
+//! scripts never block on one.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -6,25 +7,26 @@ use types::Code;
 
 use super::{CliError, Exit};
 
-/// Returns if somebody agrees: by `--yes`, or by typing it.
+/// Returns `Ok` if `--yes` was passed or the user types "yes" at the prompt.
 pub(super) fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }
     let refused = |message: &str| {
         CliError::new(Code::InvalidRequest, message)
-            .with_cause("It can't be undone, and nobody has agreed to it.")
-            .with_remedy("run the same command with --yes")
+            .with_cause("The operation cannot be undone and was not confirmed.")
+            .with_remedy("rerun the command with --yes")
             .with_exit(Exit::Refused)
     };
-    match prompt(&format!("{question} Type yes:"))?.as_deref() {
+    match prompt(&format!("{question} Type yes to confirm:"))?.as_deref() {
         Some("yes") => Ok(()),
-        Some(_) => Err(refused("nothing was changed")),
-        None => Err(refused("nothing was changed: --yes is missing")),
+        Some(_) => Err(refused("aborted; nothing was changed")),
+        None => Err(refused("nothing was changed: --yes is required when standard input is not a terminal")),
     }
 }
 
-/// Asks a question and returns the typed line. `None` if standard input is not a terminal.
+/// Prints a question and returns the line that the user types. Returns `None` if standard input is
+/// not a terminal.
 pub(super) fn prompt(question: &str) -> io::Result<Option<String>> {
     if !io::stdin().is_terminal() {
         return Ok(None);

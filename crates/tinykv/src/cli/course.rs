@@ -1,9 +1,16 @@
-//! The course's two programs: its flags and exit codes in front of the same process.
+//! The TinyKV course binaries, `tinykv-server` and `tinyscheduler-server`. They run the same server
+//! as `tinykv start`, but use the course's flags and exit codes.
 //!
-//! They differ from the originals where those surprise: they listen where they are told and not on every interface,
-//! create their folders, keep data in `./tinykv-data` and not in a temporary folder, stop gracefully, and report
-//! every mistake in the configuration at once. Exit codes: 0 after SIGTERM, 1 after other signals and failures, 2 for
-//! the command line, 3 for the configuration.
+//! They deliberately differ from the original Go binaries in a few ways:
+//!
+//! - They listen on the given address instead of on every interface.
+//! - They create missing directories, and store data in `./tinykv-data` instead of a temporary
+//!   directory.
+//! - They shut down gracefully.
+//! - They report all configuration errors at once.
+//!
+//! The exit code is 0 after SIGTERM, 1 after other signals and failures, 2 for usage errors, 3 for
+//! configuration errors and 7 for rejected operations, such as the use of an unimplemented feature.
 
 use std::{
     ffi::OsString,
@@ -27,32 +34,32 @@ use super::{
 };
 use crate::course_flags::{normalise, parse_bool};
 
-/// The course's store.
+/// Run a store, using the command-line flags of the TinyKV course.
 #[derive(Debug, Parser)]
 #[command(name = "tinykv-server", disable_version_flag = true, max_term_width = 100)]
 #[command(
-    after_help = "One dash or two, -x v or -x=v. LOG_LEVEL sets the log level, TINYKV_SECTION__KEY any setting."
+    after_help = "Flags take one or two dashes, as -x v or -x=v. The environment variable LOG_LEVEL sets the log level, and TINYKV_SECTION__KEY overrides any setting."
 )]
 struct StoreFlags {
-    /// Scheduler addresses, separated by commas [default: 127.0.0.1:2379].
+    /// Comma-separated list of scheduler addresses [default: 127.0.0.1:2379].
     #[arg(long, value_name = "HOST:PORT")]
     scheduler: Option<String>,
-    /// Where the store listens, and what others dial [default: 127.0.0.1:20160].
+    /// Address that the store listens on and advertises [default: 127.0.0.1:20160].
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
-    /// Folder of the data [default: ./tinykv-data].
+    /// Data directory [default: ./tinykv-data].
     #[arg(long, value_name = "DIR")]
     path: Option<String>,
-    /// Log level: debug, info, warn, error, fatal [default: info].
+    /// Log level: debug, info, warn, error or fatal [default: info].
     #[arg(long, value_name = "LEVEL")]
     loglevel: Option<String>,
-    /// Where the store's HTTP server listens [default: a free port of 127.0.0.1].
+    /// Listen address of the HTTP status server [default: an ephemeral port on 127.0.0.1].
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
-    /// Configuration file (TOML), ours or TiKV's.
+    /// TOML configuration file, in tinykv or TiKV format.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Write the addresses as JSON into this file when everything is ready.
+    /// Write the listen addresses to this file as JSON once the server is ready.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
     /// Print the version.
@@ -60,59 +67,60 @@ struct StoreFlags {
     version: bool,
 }
 
-/// The course's scheduler.
+/// Run a scheduler, using the command-line flags of the TinyKV course.
 #[derive(Debug, Parser)]
 #[command(name = "tinyscheduler-server", disable_version_flag = true, max_term_width = 100)]
 #[command(
-    after_help = "One dash or two, -x v or -x=v. LOG_LEVEL sets the log level, TINYKV_SECTION__KEY any setting."
+    after_help = "Flags take one or two dashes, as -x v or -x=v. The environment variable LOG_LEVEL sets the log level, and TINYKV_SECTION__KEY overrides any setting."
 )]
 struct SchedulerFlags {
-    /// Configuration file (TOML), ours, the course's or PD's.
+    /// TOML configuration file, in tinykv, TinyKV course or PD format.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Check the configuration and exit.
+    /// Validate the configuration and exit.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", value_parser = parse_bool, action = clap::ArgAction::Set)]
     config_check: bool,
-    /// Name of the member [default: pd-HOSTNAME].
+    /// Name of this scheduler member [default: pd-HOSTNAME].
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Folder of the data [default: ./tinykv-data].
+    /// Data directory [default: ./tinykv-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Where the scheduler listens [default: http://127.0.0.1:2379].
+    /// URL that the scheduler listens on [default: http://127.0.0.1:2379].
     #[arg(long, value_name = "URL")]
     client_urls: Option<String>,
-    /// What clients and stores dial [default: as --client-urls].
+    /// URL to advertise to clients and stores [default: same as --client-urls].
     #[arg(long, value_name = "URL")]
     advertise_client_urls: Option<String>,
-    /// Where other members would reach this one; without effect.
+    /// Listen URL for peer traffic. Accepted for compatibility and ignored.
     #[arg(long, value_name = "URL")]
     peer_urls: Option<String>,
-    /// What other members would dial; without effect.
+    /// Advertised URL for peer traffic. Accepted for compatibility and ignored.
     #[arg(long, value_name = "URL")]
     advertise_peer_urls: Option<String>,
-    /// The only member. Several are listed by their client URLs, as scheduler.initial-cluster of a configuration file.
+    /// Initial scheduler membership. Only a single member is supported here. For several members,
+    /// list their client URLs in scheduler.initial-cluster in a configuration file.
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
-    /// Log level: debug, info, warn, error, fatal [default: info].
+    /// Log level: debug, info, warn, error or fatal [default: info].
     #[arg(long = "L", value_name = "LEVEL")]
     level: Option<String>,
     /// Log file [default: standard error].
     #[arg(long, value_name = "FILE")]
     log_file: Option<String>,
-    /// TLS: certificate of the authority.
+    /// Path to the CA certificate for TLS.
     #[arg(long, value_name = "FILE")]
     cacert: Option<String>,
-    /// TLS: certificate.
+    /// Path to the server's TLS certificate.
     #[arg(long, value_name = "FILE")]
     cert: Option<String>,
-    /// TLS: key.
+    /// Path to the private key of the TLS certificate.
     #[arg(long, value_name = "FILE")]
     key: Option<String>,
-    /// Begin a new cluster from old data; without effect.
+    /// Force a new cluster from existing data. Accepted for compatibility and ignored.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, action = clap::ArgAction::Set)]
     force_new_cluster: Option<bool>,
-    /// Write the addresses as JSON into this file when everything is ready.
+    /// Write the listen addresses to this file as JSON once the server is ready.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
     /// Print the version.
@@ -120,7 +128,7 @@ struct SchedulerFlags {
     version: bool,
 }
 
-/// A program of the course.
+/// The parsed command line of either course binary.
 #[derive(Debug)]
 struct Program {
     name: &'static str,
@@ -133,17 +141,18 @@ struct Program {
     version: bool,
 }
 
-/// Runs `tinykv-server` with the arguments of this process.
+/// Runs `tinykv-server` with this process's command-line arguments.
 pub fn tinykv_server() -> ExitCode {
     main::<StoreFlags>()
 }
 
-/// Runs `tinyscheduler-server` with the arguments of this process.
+/// Runs `tinyscheduler-server` with this process's command-line arguments.
 pub fn tinyscheduler_server() -> ExitCode {
     main::<SchedulerFlags>()
 }
 
-/// The program of the course whose name this process has: packages link both names to `tinykv`.
+/// Returns the entry point of the course binary that this process was invoked as, if any. Packages
+/// install both names as links to `tinykv`.
 pub(super) fn of_this_name() -> Option<fn() -> ExitCode> {
     let path = std::env::args_os().next()?;
     match Path::new(&path).file_name()?.to_str()? {
@@ -153,7 +162,7 @@ pub(super) fn of_this_name() -> Option<fn() -> ExitCode> {
     }
 }
 
-/// What their command lines take.
+/// Returns the clap definitions of both course binaries.
 pub(super) fn commands() -> [clap::Command; 2] {
     [StoreFlags::command(), SchedulerFlags::command()]
 }
@@ -162,7 +171,8 @@ fn main<F: CommandFactory + FromArgMatches + Into<Program>>() -> ExitCode {
     match parse::<F>(std::env::args_os()) {
         Ok(flags) => run(flags.into()),
         Err(error) => {
-            // Help, or what is wrong with the flags. Nobody is left to hear that standard error is closed.
+            // Print the help text or the usage error. If stderr is closed, there is nowhere to
+            // report that.
             let _ = error.print();
             ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8))
         }
@@ -242,7 +252,8 @@ impl From<SchedulerFlags> for Program {
     }
 }
 
-/// The flags that were given. An empty value is the course's way to say "the default".
+/// Converts the flags that were passed into setting overrides. As in the course binaries, an empty
+/// value selects the default.
 fn given<const N: usize>(settings: [(&str, &str, Option<String>); N]) -> Vec<Flag> {
     settings
         .into_iter()
@@ -253,7 +264,7 @@ fn given<const N: usize>(settings: [(&str, &str, Option<String>); N]) -> Vec<Fla
         .collect()
 }
 
-/// `:20160` is Go's way to write the port on every interface.
+/// Expands Go's `:20160` shorthand, which means all interfaces, to `0.0.0.0:20160`.
 fn every_interface(addr: String) -> String {
     if addr.starts_with(':') { format!("0.0.0.0{addr}") } else { addr }
 }
@@ -262,7 +273,8 @@ fn run(program: Program) -> ExitCode {
     match try_run(program) {
         Ok(code) => code,
         Err(error) => {
-            // The course knows 1 for everything that fails; scripts may tell usage and configuration from it.
+            // The course binaries exit with 1 on any failure. Keep distinct codes only for usage
+            // errors, configuration errors and rejected operations.
             let exit = match error.exit() {
                 exit @ (Exit::Ok | Exit::Usage | Exit::Config | Exit::Refused) => exit,
                 _ => Exit::Failed,
@@ -310,7 +322,7 @@ fn try_run(program: Program) -> Result<ExitCode, CliError> {
     })
 }
 
-/// The global options that the course's programs don't have.
+/// Returns default global options for error reporting. The course binaries have no flags for them.
 fn plain() -> Global {
     Global {
         named_endpoints: Vec::new(),

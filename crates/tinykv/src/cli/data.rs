@@ -1,11 +1,12 @@
-//! Get, put, delete, scan, cas: the data commands, for one command line and for the shell alike.
+//! The data commands (get, put, delete, scan and cas), shared by the command line and the
+//! interactive shell.
 //!
-//! A value is printed as it is, byte by byte, and a line end behind it: `tinykv get` in a pipe gives what was put.
-//! Everything with more than one value to a line (scans) prints keys and values escaped, so that a line is a pair. In
-//! JSON, bytes that are no text have their own field (`output.rs`).
+//! A single value is printed verbatim, followed by a newline, so piping `tinykv get` yields the
+//! stored bytes. Scans escape keys and values, so that each line holds exactly one pair. JSON
+//! output uses separate `_hex` fields for bytes that are not valid UTF-8 (see `output.rs`).
 //!
-//! Keys are typed with escapes, values are not: a value is often JSON, whose backslashes are its own. Binary values
-//! come from standard input (`-`).
+//! Key arguments may contain escape sequences. Value arguments are taken literally, because values
+//! are often JSON with backslashes of their own. Binary values are read from standard input (`-`).
 
 use std::{
     future::Future,
@@ -27,28 +28,28 @@ use super::{
     txn_data,
 };
 
-/// Which data a command is about.
+/// Options that select the data a command operates on: column family, key mode and keyspace.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct SpaceArgs {
-    /// Column family: default, lock or write.
+    /// Column family to use: default, lock or write.
     #[arg(long, value_name = "CF", default_value = "default", value_parser = parse_cf, help_heading = "Data")]
     pub cf: Cf,
-    /// Use raw keys, whatever the cluster holds.
+    /// Use the raw key-value API, regardless of the cluster's key mode.
     #[arg(long, conflicts_with = "txn", help_heading = "Data")]
     pub raw: bool,
-    /// Use transactions.
+    /// Use the transactional API, regardless of the cluster's key mode.
     #[arg(long, help_heading = "Data")]
     pub txn: bool,
-    /// Use this keyspace (API mode v2) [default: DEFAULT].
+    /// Keyspace to use (API mode v2 only) [default: DEFAULT].
     #[arg(long, value_name = "NAME", help_heading = "Data")]
     pub keyspace: Option<String>,
 }
 
 fn parse_cf(name: &str) -> Result<Cf, String> {
-    Cf::parse(name).ok_or_else(|| "one of default, lock, write".to_owned())
+    Cf::parse(name).ok_or_else(|| "expected default, lock or write".to_owned())
 }
 
-/// A key as it was typed, decoded.
+/// A key argument, with its escape sequences or hex notation decoded.
 #[derive(Clone, Debug)]
 pub(super) struct Key(pub Bytes);
 
@@ -56,208 +57,208 @@ pub(super) fn parse_key(text: &str) -> Result<Key, String> {
     typed::bytes::key(text).map(|key| Key(key.into()))
 }
 
-/// `tinykv get`.
+/// Arguments for `tinykv get`.
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
-    /// The key: text, \x00 escapes, or 0x… for the whole key in hexadecimal.
+    /// Key to read: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// Print the bytes of the value and no line end behind them.
+    /// Print the value without a trailing newline.
     #[arg(long)]
     bare: bool,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// `tinykv put`.
+/// Arguments for `tinykv put`.
 #[derive(Debug, Args)]
 pub(super) struct PutArgs {
-    /// The key: text, \x00 escapes, or 0x… for the whole key in hexadecimal.
+    /// Key to write: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// The value, as it is; - reads it from standard input.
+    /// Value to write, taken literally. Use - to read it from standard input.
     #[arg(allow_negative_numbers = true)]
     value: String,
-    /// How long it lives (API modes v1ttl and v2).
+    /// Time to live (TTL) after which the key expires. Requires API mode v1ttl or v2.
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// `tinykv delete`.
+/// Arguments for `tinykv delete`.
 #[derive(Debug, Args)]
 pub(super) struct DeleteArgs {
-    /// The key: text, \x00 escapes, or 0x… for the whole key in hexadecimal.
+    /// Key to delete: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key, required_unless_present = "prefix", conflicts_with = "prefix")]
     key: Option<Key>,
-    /// Remove every key that begins with this.
+    /// Delete all keys with this prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     prefix: Option<Key>,
-    /// Do it without asking.
+    /// Skip the confirmation prompt.
     #[arg(long, requires = "prefix")]
     yes: bool,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// `tinykv delete-range`.
+/// Arguments for `tinykv delete-range`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Regions are emptied one after the other: it is not atomic. Transactional keys are deleted in \
-    transactions of a thousand."
+    after_long_help = "The deletion is not atomic: it proceeds one region at a time. Transactional keys are deleted in batches of 1,024 keys per transaction."
 )]
 pub(super) struct DeleteRangeArgs {
-    /// The first key.
+    /// Start of the range (inclusive).
     #[arg(value_parser = parse_key)]
     start: Key,
-    /// The key after the last; \"\": there is none.
+    /// End of the range (exclusive). Pass an empty string for no upper bound.
     #[arg(value_parser = parse_key)]
     end: Key,
-    /// Do it without asking.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// `tinykv scan`.
+/// Arguments for `tinykv scan`.
 #[derive(Debug, Args)]
 pub(super) struct ScanArgs {
-    /// The first key.
+    /// Start of the range (inclusive). Defaults to the first key.
     #[arg(value_parser = parse_key)]
     start: Option<Key>,
-    /// The key after the last.
+    /// End of the range (exclusive). Defaults to no upper bound.
     #[arg(value_parser = parse_key)]
     end: Option<Key>,
-    /// At most so many pairs; all of them if not given.
+    /// Maximum number of keys to print [default: no limit].
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
-    /// From the last key to the first.
+    /// Scan in descending key order.
     #[arg(long)]
     reverse: bool,
-    /// Leave the values out.
+    /// Print only the keys, without their values.
     #[arg(long)]
     keys_only: bool,
-    /// Only keys that begin with this.
+    /// Scan only keys with this prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with_all = ["start", "end"])]
     prefix: Option<Key>,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// `tinykv cas`.
+/// Arguments for `tinykv cas`.
 #[derive(Debug, Args)]
 #[command(
     override_usage = "tinykv cas [OPTIONS] KEY EXPECTED NEW\n       tinykv cas [OPTIONS] --absent KEY NEW"
 )]
 pub(super) struct CasArgs {
-    /// The key: text, \x00 escapes, or 0x… for the whole key in hexadecimal.
+    /// Key to update: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// What its value must be, as it is (not with --absent).
+    /// Expected current value, taken literally. Omit it with --absent.
     #[arg(value_name = "EXPECTED", allow_negative_numbers = true)]
     first: String,
-    /// What it becomes, as it is; - reads it from standard input.
+    /// New value, taken literally. Use - to read it from standard input.
     #[arg(value_name = "NEW", allow_negative_numbers = true)]
     second: Option<String>,
-    /// There must be no such key.
+    /// Set the key only if it does not exist.
     #[arg(long)]
     absent: bool,
-    /// How long the new value lives (API modes v1ttl and v2).
+    /// Time to live (TTL) of the new value. Requires API mode v1ttl or v2.
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// What a data command does.
+/// A parsed data command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Op {
-    /// Prints a value.
+    /// Prints the value of a key.
     Get {
-        /// Of this key.
+        /// The key to read.
         key: Bytes,
-        /// Without a line end.
+        /// Whether to omit the trailing newline.
         bare: bool,
     },
-    /// Sets a key.
+    /// Sets the value of a key.
     Put {
-        /// Which.
+        /// The key to write.
         key: Bytes,
-        /// To what.
+        /// The value to write.
         value: Bytes,
-        /// For how long.
+        /// The TTL of the key, or `None` if it never expires.
         ttl: Option<Duration>,
     },
-    /// Removes a key.
+    /// Deletes a key.
     Delete {
-        /// Which.
+        /// The key to delete.
         key: Bytes,
     },
-    /// Removes keys.
+    /// Deletes all keys in a range.
     DeleteRange {
-        /// Which.
+        /// The key range to delete.
         range: KeyRange,
     },
-    /// Prints pairs.
+    /// Prints the key-value pairs in a range.
     Scan {
-        /// Of which keys.
+        /// The key range to scan.
         range: KeyRange,
-        /// At most so many.
+        /// The maximum number of pairs to print, or `None` for no limit.
         limit: Option<usize>,
-        /// From which end.
+        /// Whether to scan in ascending or descending key order.
         direction: Direction,
-        /// Without values.
+        /// Whether to omit the values.
         keys_only: bool,
     },
-    /// Sets a key if its value is the expected one.
+    /// Sets a key only if it has the expected value (compare-and-swap).
     Cas {
-        /// Which.
+        /// The key to update.
         key: Bytes,
-        /// What must be there; `None`: nothing may be.
+        /// The expected current value. `None` requires that the key does not exist.
         expected: Option<Bytes>,
-        /// What is there then.
+        /// The new value.
         new: Bytes,
-        /// For how long.
+        /// The TTL of the new value, or `None` if it never expires.
         ttl: Option<Duration>,
     },
-    /// Prints how long a key lives.
+    /// Prints the remaining TTL of a key.
     Ttl {
-        /// Which.
+        /// The key to look up.
         key: Bytes,
     },
 }
 
-/// `tinykv get KEY`.
+/// Runs `tinykv get KEY`.
 pub(super) fn get(global: &Global, args: GetArgs) -> Result<(), CliError> {
     run(global, &args.space, Op::Get { key: args.key.0, bare: args.bare })
 }
 
-/// `tinykv put KEY VALUE`.
+/// Runs `tinykv put KEY VALUE`.
 pub(super) fn put(global: &Global, args: PutArgs) -> Result<(), CliError> {
     run(global, &args.space, Op::Put { key: args.key.0, value: value(args.value)?, ttl: args.ttl })
 }
 
-/// `tinykv delete KEY`.
+/// Runs `tinykv delete KEY`.
 pub(super) fn delete(global: &Global, args: DeleteArgs) -> Result<(), CliError> {
     match (args.key, args.prefix) {
         (_, Some(Key(prefix))) => delete_keys(global, &args.space, prefix_range(prefix), args.yes),
         (Some(Key(key)), None) => run(global, &args.space, Op::Delete { key }),
-        (None, None) => Err(CliError::usage("delete needs a key, or --prefix")),
+        (None, None) => Err(CliError::usage("delete requires a key or --prefix")),
     }
 }
 
-/// `tinykv delete-range START END`.
+/// Runs `tinykv delete-range START END`.
 pub(super) fn delete_range(global: &Global, args: DeleteRangeArgs) -> Result<(), CliError> {
     let range = KeyRange { start: args.start.0, end: args.end.0 };
     if range.is_empty() {
-        return Err(CliError::usage("no key is at or after the first one and before the second"));
+        return Err(CliError::usage("the key range is empty: START must be less than END"));
     }
     delete_keys(global, &args.space, range, args.yes)
 }
 
-/// Removes the keys of a range, after somebody has seen how many there are and agreed.
+/// Deletes all keys in `range`. Unless `yes` is set, first counts the keys (up to one scan page)
+/// and asks for confirmation.
 fn delete_keys(
     global: &Global,
     space: &SpaceArgs,
@@ -285,7 +286,7 @@ fn delete_keys(
     run(global, space, Op::DeleteRange { range })
 }
 
-/// `tinykv scan [START] [END]`.
+/// Runs `tinykv scan [START] [END]`.
 pub(super) fn scan(global: &Global, args: ScanArgs) -> Result<(), CliError> {
     let bound = |key: Option<Key>| key.map_or_else(Bytes::new, |key| key.0);
     let range = match args.prefix {
@@ -300,13 +301,13 @@ pub(super) fn scan(global: &Global, args: ScanArgs) -> Result<(), CliError> {
     )
 }
 
-/// `tinykv cas KEY EXPECTED NEW`.
+/// Runs `tinykv cas KEY EXPECTED NEW`.
 pub(super) fn cas(global: &Global, args: CasArgs) -> Result<(), CliError> {
     let (expected, new) = match (args.absent, args.second) {
         (false, Some(new)) => (Some(Bytes::from(args.first)), new),
         (true, None) => (None, args.first),
-        (false, None) => return Err(cas_usage("cas needs EXPECTED and NEW, or --absent and NEW")),
-        (true, Some(_)) => return Err(cas_usage("with --absent there is no EXPECTED value")),
+        (false, None) => return Err(cas_usage("cas requires EXPECTED and NEW, or --absent and NEW")),
+        (true, Some(_)) => return Err(cas_usage("EXPECTED cannot be used with --absent")),
     };
     run(global, &args.space, Op::Cas { key: args.key.0, expected, new: value(new)?, ttl: args.ttl })
 }
@@ -316,18 +317,19 @@ fn cas_usage(message: &str) -> CliError {
         .with_remedy("tinykv cas KEY EXPECTED NEW, or: tinykv cas --absent KEY NEW")
 }
 
-/// All keys that begin with `prefix`.
+/// Returns the range of all keys with the given prefix.
 pub(super) fn prefix_range(prefix: Bytes) -> KeyRange {
     let end = prefix_end(&prefix).into();
     KeyRange { start: prefix, end }
 }
 
-/// A value of the command line.
+/// Resolves a value argument, reading standard input if the argument is `-`.
 fn value(text: String) -> Result<Bytes, CliError> {
     if text != "-" {
         return Ok(text.into());
     }
-    // One byte more than fits: the client refuses it with the right words.
+    // Read one byte past the limit, so that the client rejects an oversized value with its usual
+    // error.
     let mut value = Vec::new();
     io::stdin().lock().take(limits::VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value)?;
     Ok(value.into())
@@ -362,13 +364,14 @@ impl SpaceArgs {
             Code::InvalidRequest => CliError::from(error)
                 .with_cause("Commands work only on an enabled keyspace. Names are case-sensitive.")
                 .with_remedy(
-                    "GET /pd/api/v2/keyspaces on a scheduler lists keyspaces, and POST creates one",
+                    "list keyspaces with GET /pd/api/v2/keyspaces on a scheduler, or create one with POST",
                 ),
             _ => error.into(),
         })
     }
 
-    /// Which kind of keys is meant: what was said, else what the cluster holds, else raw ones.
+    /// Returns the key mode to use. `--raw` or `--txn` takes precedence over the cluster's key
+    /// mode. The default is raw.
     pub(super) async fn mode(&self, client: &Client) -> Result<KeyMode, CliError> {
         Ok(match (self.raw, self.txn) {
             (true, _) => KeyMode::Raw,
@@ -378,10 +381,10 @@ impl SpaceArgs {
     }
 }
 
-/// Runs `work` on a runtime of its own until it is done or Ctrl-C is pressed.
+/// Runs `work` on a new single-threaded runtime until it completes or the user presses Ctrl-C.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // A runtime is compiled again for each type of future: here there is one.
+    // Erase the future's type, so that `Runtime::block_on` is monomorphized only once.
     let mut result = Err(CliError::interrupted());
     let work: Pin<Box<dyn Future<Output = ()> + '_>> =
         Box::pin(async { result = until_interrupted(work).await });
@@ -389,7 +392,7 @@ pub(super) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Re
     result
 }
 
-/// Waits for `work` or Ctrl-C.
+/// Awaits `work`. Returns an interrupted error if the user presses Ctrl-C first.
 pub(super) async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
@@ -402,13 +405,14 @@ pub(super) async fn until_interrupted<T>(
     }
 }
 
-/// A client of the cluster that `global` names.
+/// Connects a client to the cluster, using the endpoints, timeout and TLS options in `global`.
 pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     let defaults = client::Options::default();
     let options = client::Options {
         call: client::CallOptions {
             timeout: global.timeout,
-            // A command that was given more time gives each store more time.
+            // Scale the per-attempt timeout with `--timeout`, so that a slow store gets more time
+            // too.
             attempt: defaults.call.attempt.max(global.timeout / 2),
             ..defaults.call
         },
@@ -420,16 +424,17 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
         Ok(client) => Ok(client),
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
             Err(CliError::from(error)
-                .with_remedy("tinykv dev starts a cluster here; -e HOST:PORT names another one"))
+                .with_remedy("start a local cluster with tinykv dev, or connect to another one with -e HOST:PORT"))
         }
         Err(error) if error.code() == Code::InvalidRequest => Err(CliError::from(error)
-            .with_cause("The address of a scheduler is a name or number and a port.")
-            .with_remedy("-e 127.0.0.1:2379, or TINYKV_ENDPOINTS=127.0.0.1:2379")),
+            .with_cause("A scheduler address must be a host name or IP address followed by a port.")
+            .with_remedy("use -e 127.0.0.1:2379, or set TINYKV_ENDPOINTS=127.0.0.1:2379")),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Performs a data command and prints its result. Returns how many pairs that was.
+/// Executes a data command with the raw API and prints its result. Returns the number of pairs for
+/// a scan, and 1 otherwise.
 pub(super) async fn perform(
     op: &Op,
     raw: &RawClient,
@@ -480,14 +485,15 @@ pub(super) async fn perform(
     }
 }
 
-/// What is scanned.
+/// The raw client or transaction that a scan reads from.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     Raw(&'a RawClient),
     Txn(&'a Transaction),
 }
 
-/// Prints a range page by page, so that memory and the first line do not depend on its length.
+/// Scans and prints `range` one page at a time, so that memory use and time to first output do not
+/// grow with the range. Returns the number of pairs printed.
 pub(super) async fn scan_pages(
     source: Source<'_>,
     mut range: KeyRange,
@@ -515,7 +521,7 @@ pub(super) async fn scan_pages(
         };
         match direction {
             Direction::Forward => range.start = [&last.key[..], &[0]].concat().into(),
-            // An empty end would be "no bound".
+            // No key precedes the empty key, and an empty end key would mean an unbounded range.
             Direction::Reverse if last.key.is_empty() => return Ok(printed),
             Direction::Reverse => range.end = last.key.clone(),
         }
@@ -523,18 +529,19 @@ pub(super) async fn scan_pages(
 }
 
 pub(super) fn not_found(key: &[u8]) -> CliError {
-    CliError::new(Code::KeyNotFound, format!("no such key: {}", escape(key)))
+    CliError::new(Code::KeyNotFound, format!("key not found: {}", escape(key)))
 }
 
-/// Names the key and never the values: errors end up in logs.
+/// Builds the error for a failed compare-and-swap. It omits the values, because errors end up in
+/// logs.
 fn mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
     let cause = match previous {
-        Some(_) => "The key has another value.",
-        None => "There is no such key.",
+        Some(_) => "The key's current value differs from the expected value.",
+        None => "The key does not exist.",
     };
     CliError::new(
         Code::CasMismatch,
-        format!("the value of {} is not the expected one", escape(key)),
+        format!("compare-and-swap failed for key {}", escape(key)),
     )
     .with_cause(cause)
 }
@@ -697,7 +704,7 @@ mod tests {
         assert_eq!(
             text(|out| write_pairs(out, Format::Table, &[], false, true)),
             "",
-            "no heading without rows"
+            "an empty scan should print no heading"
         );
     }
 
@@ -777,7 +784,7 @@ mod tests {
             Ok(Cli::Cas(CasArgs { second: None, absent: true, .. }))
         ));
         assert!(parse(&["k"]).is_err());
-        insta::assert_snapshot!(cas_usage("with --absent there is no EXPECTED value").to_text(Style::Plain), @r"
+        insta::assert_snapshot!(cas_usage("EXPECTED cannot be used with --absent").to_text(Style::Plain), @r"
         error[TK4108]: with --absent there is no EXPECTED value
           cause  It names something that does not exist, lacks something, or asks for what can't be done.
           try    tinykv cas KEY EXPECTED NEW, or: tinykv cas --absent KEY NEW

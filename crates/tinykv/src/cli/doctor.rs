@@ -1,7 +1,9 @@
-//! `tinykv doctor`: looks at this machine and at the cluster, and says what to do about what it finds.
+//! `tinykv doctor`: checks the local machine and the cluster, and suggests a remedy for each
+//! problem.
 //!
-//! Measuring (`look_at_…`) and judging (`judge_…`) are apart, so that each verdict is tested with numbers. Nothing is
-//! changed; the disk gets a file without a name, for a moment.
+//! Measurement (`probe_*`) is separate from evaluation (`check_*`), so that the thresholds can be
+//! tested with fixed inputs. The command modifies nothing, apart from briefly writing an unnamed
+//! temporary file to measure fsync latency.
 
 use std::{
     io::{self, Write as _},
@@ -29,43 +31,43 @@ use super::{
     status::{Facts, Reports, Status, Warning},
 };
 
-/// How often each thing is measured that varies.
+/// The number of samples per latency measurement.
 const ROUNDS: usize = 16;
 
-/// Bytes of a write that is synced: a small entry of the Raft log.
+/// The size of each write in the fsync test, comparable to a small Raft log entry.
 const SYNCED_BYTES: usize = 4096;
 
-/// Slower than this, syncs are what writers wait for most.
+/// The warning threshold for fsync latency. Above it, fsync dominates write latency.
 const SYNC_WARN: Duration = Duration::from_millis(10);
 
-/// Further away than this, the scheduler is what transactions wait for most.
+/// The warning threshold for the round-trip time to the scheduler. Above it, fetching timestamps
+/// dominates transaction latency.
 const ROUND_TRIP_WARN: Duration = Duration::from_millis(10);
 
-/// Two clocks of one cluster should not differ by more.
+/// The warning threshold for skew between the local clock and the scheduler's timestamps.
 const CLOCK_WARN_MS: u64 = 1000;
 
-/// Less is soon used up.
+/// The warning threshold for free disk space.
 const DISK_WARN_BYTES: u64 = 1 << 30;
 
-/// Arguments of `tinykv doctor`.
+/// Arguments for `tinykv doctor`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Looks at the limit of open files, the disk, the memory and the settings that `tinykv start` would have \
-    here; at the certificates; at the way to the cluster and its clock; and at what `tinykv status` finds. Exit codes: 0 if all is well, 8 if not."
+    after_long_help = "On this machine, doctor checks the open-file limit, free disk space, fsync latency, memory, TLS certificates and the configuration that `tinykv start` would use. For the cluster, it checks the latency to the scheduler and clock skew, and runs the health checks of `tinykv status`.\n\nExits with code 0 if all checks pass, and 8 otherwise."
 )]
 pub(super) struct DoctorArgs {
-    /// Folder of the data [default: ./tinykv-data].
+    /// Data directory to check [default: ./tinykv-data].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
 
-/// What was found about one thing.
+/// The result of a single check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Finding {
     check: &'static str,
     good: bool,
     found: String,
-    /// What to do about it, if something is to be done.
+    /// The suggested remedy, if any.
     #[serde(rename = "try")]
     remedy: Option<String>,
 }
@@ -100,7 +102,7 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
         Err(error) => findings.push(Finding::bad(
             "settings",
             error.to_string(),
-            "`tinykv config check FILE` shows every problem",
+            "run `tinykv config check FILE` to list all problems",
         )),
     }
     // The local certificates are checked even if the cluster is unreachable, because they may be the cause.
@@ -108,12 +110,13 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
     let mut tls = Reports { own, nodes: Vec::new() };
     match block_on(look_at_cluster(global, &mut tls)) {
         Ok(found) => findings.extend(found),
-        // The settings say where the cluster is, and what is wrong with them was said above.
+        // The cluster cannot be reached without valid settings, and the settings error is reported
+        // above.
         Err(_) if config::client_settings(global).is_err() => {}
-        // Somebody has pressed Ctrl-C.
+        // The user pressed Ctrl-C.
         Err(error) if error.code().is_none() => return Err(error),
         Err(error) if error.code() == Some(types::Code::SchedulerUnreachable) => {
-            let remedy = "check the addresses (-e HOST:PORT), and that a majority of the schedulers is running";
+            let remedy = "check the addresses (-e HOST:PORT), and that a majority of the scheduler members is running";
             findings.push(Finding::bad("cluster", error.to_string(), remedy));
         }
         Err(error) => findings.push(Finding::bad("cluster", error.to_string(), error.remedy())),
@@ -121,7 +124,7 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
     findings.extend(judge_certificates(&tls, RealClock::new().wall()));
     let text = match global.output {
         Format::Json => {
-            let line = |finding| serde_json::to_string(finding).expect("it is valid JSON") + "\n";
+            let line = |finding| serde_json::to_string(finding).expect("finding should serialize to JSON") + "\n";
             findings.iter().map(line).collect()
         }
         Format::Table => to_text(&findings, global.color.stdout()),
@@ -151,29 +154,29 @@ fn to_text(findings: &[Finding], style: Style) -> String {
     out
 }
 
-/// `None`: there is no limit.
+/// Checks the hard limit on open files. `None` means unlimited.
 fn judge_files(hard: Option<u64>) -> Finding {
     match hard {
         Some(limit) if limit < FILES_WARN => Finding::bad(
             "files",
-            format!("a process may have {limit} files open"),
+            format!("the open-file limit is {limit}"),
             format!(
                 "raise the hard limit to {FILES_WARN} or more: LimitNOFILE in systemd, --ulimit nofile in Docker"
             ),
         ),
-        Some(limit) => Finding::good("files", format!("a process may have {limit} files open")),
-        None => Finding::good("files", "a process may have any number of files open"),
+        Some(limit) => Finding::good("files", format!("the open-file limit is {limit}")),
+        None => Finding::good("files", "the open-file limit is unlimited"),
     }
 }
 
 fn judge_memory(config: &Config, machine: &Machine) -> Finding {
     let limit = config.memory.limit;
-    // A system counts its memory in pages, and people don't.
+    // Round the total down to whole MiB, so that it prints as a readable size.
     match machine.memory.map(|memory| ByteSize::mib(memory.0 >> 20)) {
         Some(memory) if memory.share(3, 4) < limit => Finding::bad(
             "memory",
-            format!("memory.limit is {limit}, and there are {memory}"),
-            "a lower memory.limit: the system and its page cache need the rest",
+            format!("memory.limit is {limit}, more than 75% of the {memory} available"),
+            "lower memory.limit to leave memory for the operating system and the page cache",
         ),
         Some(memory) => Finding::good("memory", format!("memory.limit is {limit} of {memory}")),
         None => Finding::good("memory", format!("memory.limit is {limit}")),
@@ -188,8 +191,8 @@ fn look_at_disk(data: &Path) -> Vec<Finding> {
         Ok(times) => judge_syncs(median(times)),
         Err(error) => Finding::bad(
             "disk",
-            format!("{} can't be written: {error}", folder.display()),
-            "another folder (--data DIR), or the rights of this one",
+            format!("cannot write to {}: {error}", folder.display()),
+            "fix the directory's permissions, or choose another directory with --data DIR",
         ),
     });
     findings
@@ -197,30 +200,30 @@ fn look_at_disk(data: &Path) -> Vec<Finding> {
 
 fn judge_space(data: &Path, capacity: u64, available: u64) -> Finding {
     let found = format!(
-        "{} of {} are free for {}",
+        "{} of {} free for {}",
         output::bytes(available),
         output::bytes(capacity),
         data.display()
     );
     match 0 < capacity && (available < DISK_WARN_BYTES || available < capacity / 20) {
-        true => Finding::bad("disk", found, "make room: a full disk takes no new data"),
+        true => Finding::bad("disk", found, "free up disk space; a store rejects writes when its disk is full"),
         false => Finding::good("disk", found),
     }
 }
 
 fn judge_syncs(median: Duration) -> Finding {
-    let found = format!("a small write is on the disk after {}", output::duration(median));
+    let found = format!("median fsync latency is {}", output::duration(median));
     match SYNC_WARN < median {
         true => Finding::bad(
             "disk",
             found,
-            "a disk that syncs faster: every write waits for that; `tinykv bench disk` measures it",
+            "use a disk with lower fsync latency, because every write waits for an fsync; measure it with `tinykv bench disk`",
         ),
         false => Finding::good("disk", found),
     }
 }
 
-/// How long each of some small writes takes until it is on the disk.
+/// Measures the latency of `ROUNDS` small writes to a temporary file, each followed by an fsync.
 fn sync_times(folder: &Path) -> io::Result<Vec<Duration>> {
     let (clock, mut file) = (RealClock::new(), tempfile::tempfile_in(folder)?);
     let mut times = Vec::new();
@@ -238,11 +241,12 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-/// Checks the cluster, and adds the reports of its nodes to `tls`.
+/// Checks the cluster, and replaces `tls` with the certificate reports collected from it.
 async fn look_at_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let (client, clock) = (connect(global).await?, RealClock::new());
     let mut facts = Facts::ask(global, &client).await?;
-    // Certificates get findings of their own, and are not repeated among the cluster's problems.
+    // Certificate problems get their own findings. Take them out, so that they are not also listed
+    // as cluster problems.
     *tls = std::mem::take(&mut facts.tls);
     let mut findings = Vec::new();
     if facts.gives_timestamps {
@@ -257,16 +261,17 @@ async fn look_at_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Findi
         findings.push(judge_clock(clock.wall_ms(), scheduler_ms));
     }
     let status = Status::new(&facts);
-    let remedy = "`tinykv status` shows the state of each store; check the processes, logs and disks of the affected nodes";
+    let remedy = "run `tinykv status` to see the state of each store; check the processes, logs and disks of the affected nodes";
     findings
         .extend(status.problems().iter().map(|problem| Finding::bad("cluster", problem, remedy)));
     if status.problems().is_empty() {
-        findings.push(Finding::good("cluster", "every key can be read and written"));
+        findings.push(Finding::good("cluster", "all keys are available for reads and writes"));
     }
     Ok(findings)
 }
 
-/// `now` is the time since the Unix epoch. There are no findings without TLS.
+/// Checks certificate expiry and role enforcement. `now` is the time since the Unix epoch. Returns
+/// no findings if TLS is disabled.
 fn judge_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
     let finding = |warning: Warning| {
         let remedy = warning
@@ -278,35 +283,36 @@ fn judge_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
     if let (true, Some(first)) = (findings.is_empty(), tls.first_to_expire()) {
         findings.push(Finding::good("tls", first.describe(now)));
     }
-    // Running without roles is a valid choice, and TiKV's behaviour.
+    // Running without roles is valid and matches TiKV, so the warning does not fail the check.
     findings.extend(tls.roles_warning().map(|warning| Finding { good: true, ..finding(warning) }));
     findings
 }
 
 fn judge_round_trip(median: Duration) -> Finding {
-    let found = format!("the scheduler answers after {}", output::duration(median));
+    let found = format!("median round-trip time to the scheduler is {}", output::duration(median));
     match ROUND_TRIP_WARN < median {
         true => Finding::bad(
             "network",
             found,
-            "clients near the scheduler: a transaction asks it twice",
+            "run clients closer to the scheduler, because each transaction fetches two timestamps from it",
         ),
         false => Finding::good("network", found),
     }
 }
 
-/// Timestamps follow the scheduler's clock, and gently: they may also be behind it for a while.
+/// Checks the skew between the local clock and a timestamp from the scheduler. Timestamps track the
+/// scheduler's clock gradually, so they can also lag behind it for a while.
 fn judge_clock(here_ms: u64, scheduler_ms: u64) -> Finding {
     let apart = here_ms.abs_diff(scheduler_ms);
     let found = format!(
-        "this machine's clock and timestamps are {} apart",
+        "the local clock and the cluster's timestamps differ by {}",
         output::duration(Duration::from_millis(apart))
     );
     match CLOCK_WARN_MS < apart {
         true => Finding::bad(
             "clock",
             found,
-            "NTP on every machine: values with a time to live end by the clocks of their stores",
+            "run NTP on every machine, because each store expires keys with a TTL by its own clock",
         ),
         false => Finding::good("clock", found),
     }

@@ -1,11 +1,12 @@
-//! How the command line says that something failed, and with which exit code.
+//! Error reporting and exit codes for the command line.
 //!
-//! One shape everywhere: `error[CODE]: what failed, with the values`, then why (`cause`), then one thing to do
-//! (`try`). The first line is enough for grep. With `-o json` the same fields are one object. Everything here goes to
-//! stderr: stdout carries data only.
+//! Every error prints as three lines: `error[CODE]: message`, the `cause`, and a remedy labelled
+//! `try`. The first line is self-contained, so it can be found with grep. With `-o json`, the same
+//! fields form a single object. Errors always go to stderr, because stdout is reserved for data.
 //!
-//! Invariant: every code of the catalogue has exactly one exit code ([`Exit::of`]), and scripts may rely on both.
-//! Nothing here decides whether to try again; that was the client's business, and it has given up.
+//! Invariant: each code in the error catalogue maps to exactly one exit code ([`Exit::of`]), and
+//! scripts may rely on both. This module never retries. The client has exhausted its retries by the
+//! time an error gets here.
 
 use std::{fmt, io, process::ExitCode};
 
@@ -17,36 +18,36 @@ use super::{
     output::{Format, Style},
 };
 
-/// The exit codes that scripts rely on.
+/// Process exit codes. Scripts rely on them, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Done. Also when the reader of our output has seen enough and closed the pipe.
+    /// The command succeeded, or the reader of stdout closed the pipe early.
     Ok = 0,
-    /// Failed, for none of the reasons below.
+    /// The command failed for a reason that has no more specific exit code.
     Failed = 1,
-    /// The command line, or a request that came from it, makes no sense.
+    /// The command line, or a request built from it, is invalid.
     Usage = 2,
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     Config = 3,
-    /// Nobody answered in time; the same command may succeed later.
+    /// The cluster did not respond in time. The same command may succeed later.
     Unreachable = 4,
-    /// No such key.
+    /// The key or backup does not exist.
     NotFound = 5,
-    /// Another writer was faster (compare-and-swap, transactions).
+    /// A compare-and-swap or transaction conflicted with another writer.
     Conflict = 6,
-    /// Refused: the state of the cluster, or this version, forbids it.
+    /// The operation is not allowed in the cluster's current state or by this version.
     Refused = 7,
-    /// `tinykv status` and `tinykv doctor` have found something that is not as it should be.
+    /// `tinykv status` or `tinykv doctor` found a problem.
     Unhealthy = 8,
-    /// A bug in tinykv.
+    /// An internal error occurred, which indicates a bug in tinykv.
     Bug = 70,
-    /// Stopped by Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupted = 130,
 }
 
 impl Exit {
-    /// The exit code of an error.
+    /// Returns the exit code for an error code.
     pub fn of(code: Code) -> Exit {
         match code {
             Code::UnknownSetting
@@ -80,7 +81,8 @@ impl Exit {
             | Code::ValueTooLarge
             | Code::EntryTooLarge
             | Code::InvalidRequest => Exit::Usage,
-            // Retryable by itself, but not by the same command: somebody has to make room.
+            // The catalogue marks this as retryable, but rerunning the command fails until an
+            // operator frees disk space.
             Code::DiskFull => Exit::Failed,
             Code::Bug => Exit::Bug,
             other if other.entry().retryable => Exit::Unreachable,
@@ -101,14 +103,15 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a subcommand failed: one report or, for problems that are best shown together (a configuration), several.
+/// The error of a subcommand. It usually holds one report, but can hold several related ones, such
+/// as all problems in a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CliError {
     reports: Vec<Report>,
     exit: Exit,
 }
 
-/// One failure as people see it.
+/// A single failure, with the fields that are shown to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Report {
     code: Code,
@@ -119,7 +122,7 @@ struct Report {
 }
 
 impl CliError {
-    /// A failure with its code. Cause, remedy and exit code are those of the catalogue.
+    /// Creates an error with the cause, remedy and exit code that the catalogue defines for `code`.
     pub fn new(code: Code, message: impl Into<String>) -> CliError {
         let entry = code.entry();
         let report = Report {
@@ -132,22 +135,23 @@ impl CliError {
         CliError { reports: vec![report], exit: Exit::of(code) }
     }
 
-    /// The command line makes no sense, in a way that its parser could not see.
+    /// Creates a usage error, for invalid arguments that clap cannot detect.
     pub fn usage(message: impl Into<String>) -> CliError {
         CliError::new(Code::InvalidRequest, message)
     }
 
-    /// Stopped by Ctrl-C. Nothing is printed: who pressed it knows.
+    /// Creates the error for Ctrl-C, which prints nothing.
     pub fn interrupted() -> CliError {
         CliError::silent(Exit::Interrupted)
     }
 
-    /// Ends the process with `exit` and prints nothing, because everything has been said.
+    /// Creates an error that only sets the exit code, for commands that have already printed their
+    /// result.
     pub fn silent(exit: Exit) -> CliError {
         CliError { reports: Vec::new(), exit }
     }
 
-    /// Replaces the catalogue's cause of the last report by what is known here.
+    /// Overrides the cause of the last report with a more specific one.
     pub fn with_cause(mut self, cause: impl Into<String>) -> CliError {
         if let Some(report) = self.reports.last_mut() {
             report.cause = cause.into();
@@ -155,7 +159,7 @@ impl CliError {
         self
     }
 
-    /// Replaces the catalogue's remedy of the last report by one with values.
+    /// Overrides the remedy of the last report with a more specific one.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> CliError {
         if let Some(report) = self.reports.last_mut() {
             report.remedy = remedy.into();
@@ -163,12 +167,13 @@ impl CliError {
         self
     }
 
-    /// Names the commands that list what exists, if the request was refused as invalid.
+    /// Overrides the remedy only if the error code is `InvalidRequest`. Callers use this to point
+    /// to the command that lists valid IDs.
     pub(super) fn listed_by(self, remedy: &str) -> CliError {
         if self.code() == Some(Code::InvalidRequest) { self.with_remedy(remedy) } else { self }
     }
 
-    /// Says whether the same command may succeed later, where that is known better than from the code.
+    /// Overrides whether the last report is marked as retryable.
     pub fn with_retryable(mut self, retryable: bool) -> CliError {
         if let Some(report) = self.reports.last_mut() {
             report.retryable = retryable;
@@ -176,7 +181,7 @@ impl CliError {
         self
     }
 
-    /// Says where it happened: `place: message`, for each report.
+    /// Prefixes the message of each report with where the error occurred, as `location: message`.
     pub fn at(mut self, place: &str) -> CliError {
         for report in &mut self.reports {
             report.message = format!("{place}: {}", report.message);
@@ -184,47 +189,48 @@ impl CliError {
         self
     }
 
-    /// Ends the process with another exit code than the catalogue's.
+    /// Overrides the exit code.
     pub fn with_exit(mut self, exit: Exit) -> CliError {
         self.exit = exit;
         self
     }
 
-    /// Shows `other` below this one. The exit code stays that of the first.
+    /// Appends the reports of `other`, keeping the exit code of `self`.
     pub fn and(mut self, other: CliError) -> CliError {
         self.reports.extend(other.reports);
         self
     }
 
-    /// The exit code of the process.
+    /// Returns the process exit code.
     pub fn exit(&self) -> Exit {
         self.exit
     }
 
-    /// The code of the first report.
+    /// Returns the error code of the first report, or `None` if there are no reports.
     pub fn code(&self) -> Option<Code> {
         self.reports.first().map(|report| report.code)
     }
 
-    /// The remedy of the first report.
+    /// Returns the remedy of the first report, or an empty string if there are no reports.
     pub(super) fn remedy(&self) -> &str {
         self.reports.first().map_or("", |report| &report.remedy)
     }
 
-    /// Prints the error to stderr in the form that `global` asks for, and says how the process ends.
+    /// Prints the error to stderr in the output format selected by `global`, and returns the exit
+    /// code.
     pub fn report(&self, global: &Global) -> ExitCode {
         if !self.reports.is_empty() {
             let text = match global.output {
                 Format::Json => self.to_json(),
                 Format::Table | Format::Plain => self.to_text(global.color.stderr()),
             };
-            // Nobody is left to hear that stderr is closed.
+            // If stderr is closed, there is nowhere to report the failure.
             let _ = io::Write::write_all(&mut io::stderr().lock(), text.as_bytes());
         }
         self.exit.into()
     }
 
-    /// The error for people: three lines a report.
+    /// Formats the error as human-readable text, with three lines per report.
     pub(super) fn to_text(&self, style: Style) -> String {
         let mut out = String::new();
         for report in &self.reports {
@@ -236,7 +242,8 @@ impl CliError {
         out
     }
 
-    /// The error for programs: one object on one line, further reports under `more`.
+    /// Formats the error as a single-line JSON object. Reports after the first go in the `more`
+    /// array.
     pub(super) fn to_json(&self) -> String {
         let object = |report: &Report| {
             json!({
@@ -287,16 +294,16 @@ impl From<bench::Error> for CliError {
     }
 }
 
-/// Errors of our own input and output: stdin, stdout, files named on the command line.
+/// Converts a local I/O error on stdin, stdout or a file named on the command line.
 impl From<io::Error> for CliError {
     fn from(error: io::Error) -> CliError {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            // `tinykv scan | head`: the reader has what it wanted.
+            // The reader closed the pipe early, as in `tinykv scan | head`. That is not a failure.
             return CliError::silent(Exit::Ok);
         }
-        CliError::new(Code::DiskIo, format!("input or output failed: {error}"))
-            .with_cause("Reading standard input, writing standard output, or a file named on the command line failed.")
-            .with_remedy("check where input and output of this command lead")
+        CliError::new(Code::DiskIo, format!("I/O error: {error}"))
+            .with_cause("The command could not read standard input, write standard output, or access a file named on the command line.")
+            .with_remedy("check the command's file arguments, pipes and redirections")
     }
 }
 

@@ -1,4 +1,5 @@
-//! `tinykv explain`, `completions`, `man` and `version`: what the program knows of itself.
+//! `tinykv explain`, `completions`, `man` and `version`: informational commands that need no
+//! cluster.
 
 use std::{
     fs,
@@ -18,37 +19,37 @@ use super::{
     output::{Align, Style, table},
 };
 
-/// Arguments of `tinykv explain`.
+/// Arguments for `tinykv explain`.
 #[derive(Debug, Args)]
 pub(super) struct ExplainArgs {
-    /// The code, such as TK4101; all of them are listed without it.
+    /// Error code to explain, such as TK4101. If omitted, all codes are listed.
     code: Option<String>,
 }
 
-/// Arguments of `tinykv completions`.
+/// Arguments for `tinykv completions`.
 #[derive(Debug, Args)]
 pub(super) struct CompletionsArgs {
-    /// The shell.
+    /// Shell to generate the completion script for.
     shell: clap_complete::Shell,
 }
 
-/// Arguments of `tinykv man`.
+/// Arguments for `tinykv man`.
 #[derive(Debug, Args)]
 pub(super) struct ManArgs {
-    /// The folder; it is made if it is missing.
+    /// Directory to write the man pages to. It is created if it does not exist.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// Prints cause and remedy of an error code, or lists all codes.
+/// Prints the cause and remedy of an error code, or lists all codes if none is given.
 pub(super) fn explain(global: &Global, args: ExplainArgs) -> Result<(), CliError> {
     let text = match args.code {
         None => list(global.output),
         Some(text) => {
             let code = Code::parse(&text).ok_or_else(|| {
-                CliError::usage(format!("\"{text}\" is no error code"))
-                    .with_cause("Codes are TK and four digits.")
-                    .with_remedy("`tinykv explain` lists all of them")
+                CliError::usage(format!("unknown error code \"{text}\""))
+                    .with_cause("An error code is TK followed by four digits, and must be in this version's catalogue.")
+                    .with_remedy("run `tinykv explain` to list all error codes")
             })?;
             one(code.entry(), global.output, global.color.stdout())
         }
@@ -80,8 +81,8 @@ fn one(entry: &Entry, format: Format, style: Style) -> String {
             row("cause", entry.cause);
             row("try", entry.remedy);
             row(
-                "again",
-                if entry.retryable { "may succeed later by itself" } else { "will fail again" },
+                "retry",
+                if entry.retryable { "a later retry may succeed" } else { "a retry will fail in the same way" },
             );
             if !entry.alias.is_empty() {
                 row("alias", entry.alias);
@@ -107,18 +108,18 @@ fn list(format: Format) -> String {
     }
 }
 
-/// Prints completions of the command line `C` for a shell.
+/// Prints a shell completion script for the command `C`.
 pub(super) fn completions<C: CommandFactory>(args: CompletionsArgs) -> Result<(), CliError> {
     let mut command = C::command();
     let name = command.get_name().to_owned();
-    // Into memory first: the generator panics if the reader closes the pipe.
+    // Generate into a buffer, because the generator panics on a broken pipe.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, name, &mut script);
     io::stdout().lock().write_all(&script)?;
     Ok(())
 }
 
-/// Writes a manual page for each subcommand of the command line `C`, and for the course's programs.
+/// Writes man pages for the command `C`, its subcommands and the course binaries.
 pub(super) fn man<C: CommandFactory>(args: &ManArgs) -> Result<(), CliError> {
     fs::create_dir_all(&args.dir)?;
     for command in [C::command()].into_iter().chain(course::commands()) {
@@ -127,7 +128,7 @@ pub(super) fn man<C: CommandFactory>(args: &ManArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Prints the version and what is compiled in.
+/// Prints the version, build profile, target and enabled features.
 pub(super) fn version(global: &Global) -> Result<(), CliError> {
     let version = env!("CARGO_PKG_VERSION");
     let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
@@ -146,7 +147,7 @@ pub(super) fn version(global: &Global) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The Cargo features of this binary that a user can notice.
+/// Returns the enabled Cargo features that affect users: storage engines and allocators.
 fn features() -> Vec<&'static str> {
     [
         ("fjall", cfg!(feature = "fjall")),

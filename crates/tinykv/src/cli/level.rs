@@ -1,4 +1,4 @@
-//! `tinykv level`: the feature level of a cluster, which ends an upgrade.
+//! `tinykv level`: shows the cluster's feature level, or raises it to finalize an upgrade.
 
 use std::io::{self, Write as _};
 
@@ -13,11 +13,11 @@ use super::{
     output::{Align, table},
 };
 
-/// Arguments of `tinykv level`.
+/// Arguments for `tinykv level`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
-    tinykv level            the cluster's level, and the newest one that each store knows\n  \
-    tinykv level raise      after an upgrade of all stores and the scheduler")]
+    tinykv level            show the cluster's level and the highest level that each store supports\n  \
+    tinykv level raise      finalize an upgrade, once all stores and scheduler members run the new version")]
 pub(super) struct LevelArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -25,14 +25,17 @@ pub(super) struct LevelArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Raise it, for good: from then on older versions are refused.
+    /// Raise the cluster's feature level to finalize an upgrade.
+    ///
+    /// This cannot be undone. Afterwards, the cluster rejects nodes whose version does not support
+    /// the new level.
     Raise {
-        /// To which level [default: the newest that the scheduler knows].
+        /// Target feature level [default: the highest level that the scheduler supports].
         level: Option<u32>,
     },
 }
 
-/// Shows the level, or raises it and shows it then.
+/// Runs `tinykv level`. Prints the feature levels, after raising the cluster's level if requested.
 pub(super) fn run(global: &Global, args: LevelArgs) -> Result<(), CliError> {
     let levels = block_on(async {
         let client = connect(global).await?;
@@ -57,17 +60,17 @@ fn show(levels: &FeatureLevels, format: Format) -> String {
         Format::Plain => format!("{cluster}\n"),
         Format::Table => {
             let next = match () {
-                () if newest <= cluster => "the newest one",
+                () if newest <= cluster => "up to date",
                 () if stores.iter().all(|store| store.knows >= *newest) => {
-                    "`tinykv level raise` ends the upgrade"
+                    "run `tinykv level raise` to finalize the upgrade"
                 }
-                () => "some stores are older than the scheduler",
+                () => "some stores run an older version than the scheduler",
             };
             let rows = stores.iter().map(|store| {
                 vec![store.id.to_string(), store.address.clone(), store.knows.to_string()]
             });
             let columns =
-                [("STORE", Align::Left), ("ADDRESS", Align::Left), ("KNOWS", Align::Left)];
+                [("STORE", Align::Left), ("ADDRESS", Align::Left), ("SUPPORTED LEVEL", Align::Left)];
             format!("feature level {cluster} · {next}\n{}", table(&columns, rows))
         }
     }
@@ -99,9 +102,9 @@ mod tests {
         2      10.0.0.2:20160  1
         ");
         let first = |levels| show(&levels, Format::Table).lines().next().map(str::to_owned);
-        let ends = "feature level 1 · `tinykv level raise` ends the upgrade";
+        let ends = "feature level 1 · run `tinykv level raise` to finalize the upgrade";
         assert_eq!(first(levels(1, [2, 2])).as_deref(), Some(ends));
-        assert_eq!(first(levels(2, [2, 2])).as_deref(), Some("feature level 2 · the newest one"));
+        assert_eq!(first(levels(2, [2, 2])).as_deref(), Some("feature level 2 · up to date"));
         assert_eq!(show(&levels(2, [2, 2]), Format::Plain), "2\n");
         let json: serde_json::Value =
             serde_json::from_str(&show(&levels(1, [2, 1]), Format::Json)).unwrap();

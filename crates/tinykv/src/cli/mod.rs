@@ -1,7 +1,8 @@
-//! The command line: what people type, what they see, and the exit codes that scripts rely on.
+//! The `tinykv` command-line interface: argument parsing, output and exit codes.
 //!
-//! Data go to stdout, everything else to stderr. Each subcommand has a file of its own: arguments on top, then
-//! `run`. Errors are printed in one place, here.
+//! Data goes to stdout, and everything else goes to stderr. Each subcommand has its own module,
+//! with the arguments first and then `run`. Subcommands return their errors, and [`main`] prints
+//! them.
 
 mod backup;
 mod barriers;
@@ -49,11 +50,12 @@ struct Cli {
     command: Command,
 }
 
-/// Options that every subcommand takes.
+/// Options shared by all subcommands.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Scheduler addresses or URLs, separated by commas or blanks [default: scheduler.endpoints, else 127.0.0.1:2379].
+    /// Scheduler addresses or URLs, separated by commas or spaces [default: the scheduler.endpoints
+    /// setting, or 127.0.0.1:2379].
     #[arg(
         short = 'e',
         long = "endpoints",
@@ -62,42 +64,44 @@ pub struct Global {
         value_name = "HOST:PORT"
     )]
     pub named_endpoints: Vec<String>,
-    /// How results are printed.
+    /// Output format.
     #[arg(short = 'o', long, global = true, value_enum, default_value_t = Format::Table)]
     pub output: Format,
-    /// How long a request may take, retries included.
+    /// Timeout for each request, including retries.
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = output::parse_duration)]
     pub timeout: Duration,
-    /// Certificates of the authority that the cluster's are from; with it connections are encrypted.
+    /// Path to the CA certificates used to verify the cluster's certificates. Enables TLS.
     #[arg(long = "ca", global = true, value_name = "FILE", help_heading = "Global TLS options")]
     pub ca_path: Option<std::path::PathBuf>,
-    /// The certificate to show.
+    /// Path to the TLS certificate that identifies this client or node.
     #[arg(long = "cert", global = true, value_name = "FILE", help_heading = "Global TLS options")]
     pub cert_path: Option<std::path::PathBuf>,
-    /// Its key.
+    /// Path to the private key of the TLS certificate.
     #[arg(long = "key", global = true, value_name = "FILE", help_heading = "Global TLS options")]
     pub key_path: Option<std::path::PathBuf>,
-    /// Configuration file (TOML).
+    /// Path to a TOML configuration file.
     #[arg(long, global = true, env = "TINYKV_CONFIG_FILE", value_name = "FILE")]
     pub config_file: Option<std::path::PathBuf>,
-    /// One setting, by its full name; may be repeated.
+    /// Override a setting by its full name, e.g. log.level=debug. May be repeated.
     #[arg(long = "config", global = true, value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
-    /// More log lines (-v debug, -vv trace).
+    /// Increase log verbosity (-v for debug, -vv for trace).
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
-    /// Errors only.
+    /// Suppress informational messages, and log only errors.
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// Colours: auto, always, never. NO_COLOR is respected.
+    /// When to use coloured output. With auto, setting NO_COLOR disables colours.
     #[arg(long, global = true, value_enum, default_value_t = output::Color::Auto)]
     pub color: output::Color,
 }
 
 impl Global {
-    /// Where the scheduler is: as named, else as `scheduler.endpoints` says, which is this machine by default.
+    /// Returns the scheduler endpoints: those from `--endpoints` if given, and otherwise the
+    /// `scheduler.endpoints` setting, which defaults to localhost.
     pub fn endpoints(&self) -> Vec<String> {
-        // The client explains what is no address, or asks for TLS in vain.
+        // Strip the `http://` scheme. Pass `https://` URLs and invalid addresses through unchanged,
+        // because the client validates them and reports any error.
         let tidy = |texts: &[String]| -> Vec<String> {
             let each = texts.iter().flat_map(|text| address::several(text));
             each.map(|text| address::host_port(text).unwrap_or(text).to_owned()).collect()
@@ -106,74 +110,76 @@ impl Global {
         if !named.is_empty() {
             return named;
         }
-        // Broken settings name no scheduler. They are reported when the certificates are looked up.
+        // If the settings are invalid, return no endpoints. The error is reported when the TLS
+        // settings are loaded.
         config::client_settings(self).map(|settings| tidy(&settings.endpoints)).unwrap_or_default()
     }
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a whole cluster in this process.
+    /// Start a complete development cluster in a single process.
     Dev(run::DevArgs),
-    /// Start one node: scheduler, store, or both.
+    /// Start a node that runs a scheduler, a store, or both.
     Start(run::StartArgs),
     /// Print the value of a key.
     Get(data::GetArgs),
-    /// Set a key.
+    /// Set the value of a key.
     Put(data::PutArgs),
-    /// Remove a key, or all that begin alike.
+    /// Delete a key, or all keys with a prefix.
     Delete(data::DeleteArgs),
-    /// Remove all keys of a range.
+    /// Delete all keys in a range.
     DeleteRange(data::DeleteRangeArgs),
-    /// List keys in order.
+    /// List the keys and values in a range, in key order.
     Scan(data::ScanArgs),
-    /// Set a key only if it has the expected value.
+    /// Set a key only if it has the expected value (compare-and-swap).
     Cas(data::CasArgs),
-    /// Write keys and values to a file, as JSON lines or CSV.
+    /// Export keys and values as JSON Lines or CSV.
     Export(exchange::ExportArgs),
-    /// Set the keys that a file has, JSON lines or CSV.
+    /// Import keys and values from JSON Lines or CSV.
     Import(exchange::ImportArgs),
-    /// Interactive client; reads commands from standard input when that is no terminal.
+    /// Start an interactive shell, or run a script from standard input.
     Shell(shell::ShellArgs),
-    /// One-screen health of the cluster.
+    /// Show the health of the cluster.
     Status(status::StatusArgs),
-    /// List the stores; send one away, or call it back.
+    /// List stores, decommission a store, or cancel a decommission.
     Stores(stores::StoresArgs),
-    /// List the regions: which keys lie where.
+    /// List regions with their key ranges, leaders and replicas.
     Regions(regions::RegionsArgs),
-    /// What is being done to regions; have something done.
+    /// List, create or cancel region operators, such as leader transfers and splits.
     Operators(operators::OperatorsArgs),
     /// List or remove GC barriers (service safe points).
     Barriers(barriers::BarriersArgs),
-    /// Look at this machine and the cluster, and say what to do.
+    /// Diagnose problems with this machine and the cluster, and suggest fixes.
     Doctor(doctor::DoctorArgs),
-    /// The cluster's feature level; raising it ends an upgrade.
+    /// Show the cluster's feature level, or raise it to finalize an upgrade.
     Level(level::LevelArgs),
-    /// The members of the scheduler, and which of them leads.
+    /// List or remove scheduler members, or transfer the scheduler's leadership.
     Scheduler(scheduler::SchedulerArgs),
-    /// Back up everything to a folder or to S3; list, verify and prune backups.
+    /// Back up the cluster to a directory or S3, or list, verify and prune backups.
     Backup(backup::BackupArgs),
-    /// Bring back what a backup has.
+    /// Restore data from a backup.
     Restore(backup::RestoreArgs),
-    /// Bring back what more than one failure at a time has taken.
+    /// Recover from quorum loss or a lost scheduler.
     Recover(recover::RecoverArgs),
-    /// Make certificates for an encrypted cluster.
+    /// Create a CA and issue TLS certificates for nodes and clients.
     Cert(cert::CertArgs),
-    /// Load generator with a latency report.
+    /// Run a benchmark and report throughput and latency.
     Bench(bench::BenchArgs),
-    /// Show, check or sample the configuration.
+    /// Show or validate the configuration, or print a sample file.
     Config(config::ConfigArgs),
-    /// Cause and remedy of an error code.
+    /// Show the cause and remedy of an error code.
     Explain(explain::ExplainArgs),
-    /// Completions for a shell.
+    /// Generate a shell completion script.
     Completions(explain::CompletionsArgs),
-    /// Write manual pages into a folder.
+    /// Write man pages to a directory.
     Man(explain::ManArgs),
-    /// Version, build and compiled-in features.
+    /// Print the version, build profile and enabled features.
     Version,
 }
 
-/// Runs the command line of this process: that of `tinykv`, or of the course's program whose name it was started by.
+/// Runs the `tinykv` command line. If the process was invoked under the name of a course binary,
+/// runs that binary instead.
 pub fn main() -> ExitCode {
     if let Some(program) = course::of_this_name() {
         return program();
@@ -248,6 +254,6 @@ mod tests {
         ] {
             assert_eq!(endpoints(args), ["a:1", "b:2"], "{args:?}");
         }
-        assert_eq!(endpoints(&["-e", ""]), ["127.0.0.1:2379"], "an empty variable is none");
+        assert_eq!(endpoints(&["-e", ""]), ["127.0.0.1:2379"], "an empty value should select the default endpoint");
     }
 }

@@ -1,4 +1,5 @@
-//! `tinykv operators`: what is being done to regions, and what somebody wants done to them.
+//! `tinykv operators`: lists, creates and cancels the scheduler's region operators, through PD's
+//! HTTP API.
 
 use std::io::{self, Write as _};
 
@@ -13,12 +14,13 @@ use super::{
     pd::{self, Method},
 };
 
-/// Arguments of `tinykv operators`.
+/// Arguments for `tinykv operators`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv operators                          what is being done\n  \
-    tinykv operators transfer-leader 42 3     store 3 leads region 42\n  \
-    tinykv operators split 42 user/5000       a region begins at that key")]
+#[command(after_long_help = "An operator is a scheduling task for one region, such as a leader transfer, a replica move or a split.\n\n\
+    Examples:\n  \
+    tinykv operators                          list the running operators\n  \
+    tinykv operators transfer-leader 42 3     make store 3 the leader of region 42\n  \
+    tinykv operators split 42 user/5000       split region 42 at the key user/5000")]
 pub(super) struct OperatorsArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -26,51 +28,51 @@ pub(super) struct OperatorsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// What is being done to a region, or was done in the last minutes.
+    /// Show the running or recently finished operator of a region.
     Show {
-        /// The region's id.
+        /// ID of the region to inspect.
         region: u64,
     },
-    /// Give up what is being done to a region.
+    /// Cancel the running operator of a region.
     Cancel {
-        /// The region's id.
+        /// ID of the region whose operator to cancel.
         region: u64,
     },
-    /// Have a store lead a region.
+    /// Transfer the leadership of a region to another store.
     TransferLeader {
-        /// The region's id.
+        /// ID of the region whose leadership to transfer.
         region: u64,
-        /// The store that leads it then.
+        /// ID of the store that should become the leader.
         to: u64,
     },
-    /// Move a replica.
+    /// Move a replica of a region from one store to another.
     TransferPeer {
-        /// The region's id.
+        /// ID of the region whose replica to move.
         region: u64,
-        /// The store that has it.
+        /// ID of the store to move the replica from.
         from: u64,
-        /// The store that gets it.
+        /// ID of the store to move the replica to.
         to: u64,
     },
-    /// Add a replica.
+    /// Add a replica of a region to a store.
     AddPeer {
-        /// The region's id.
+        /// ID of the region to add a replica to.
         region: u64,
-        /// The store that gets it.
+        /// ID of the store to place the new replica on.
         store: u64,
     },
-    /// Remove a replica.
+    /// Remove a replica of a region from a store.
     RemovePeer {
-        /// The region's id.
+        /// ID of the region to remove a replica from.
         region: u64,
-        /// The store that has it.
+        /// ID of the store to remove the replica from.
         store: u64,
     },
-    /// Cut a region: at keys, or in the middle.
+    /// Split a region at the given keys, or approximately in half.
     Split {
-        /// The region's id.
+        /// ID of the region to split.
         region: u64,
-        /// Where new regions begin.
+        /// Split keys. Each becomes the start key of a new region.
         #[arg(value_parser = parse_key)]
         keys: Vec<Key>,
         #[command(flatten)]
@@ -88,7 +90,7 @@ pub(super) fn run(global: &Global, args: OperatorsArgs) -> Result<(), CliError> 
             Some(action) => (Method::Post(wanted(global, action).await?), "operators".to_owned()),
         };
         let remedy =
-            "`tinykv regions` lists regions and their stores, `tinykv operators` what is under way";
+            "run `tinykv regions` to list regions and their stores, or `tinykv operators` to list running operators";
         pd::ask(global, method, &path).await.map_err(|error| error.listed_by(remedy))
     })?;
     let text = match (global.output, &answer) {
@@ -103,7 +105,7 @@ fn line(value: &Value) -> String {
     value.as_str().map_or_else(|| format!("{value}\n"), |text| format!("{text}\n"))
 }
 
-/// What PD's path takes.
+/// Builds the JSON body for PD's `POST /operators`.
 async fn wanted(global: &Global, action: Action) -> Result<Value, CliError> {
     Ok(match action {
         Action::TransferLeader { region, to } => {
@@ -126,9 +128,9 @@ async fn wanted(global: &Global, action: Action) -> Result<Value, CliError> {
             let state = client.cluster_state().await?;
             let is_known = space.raw || space.txn || state.key_mode.is_some();
             if state.api_mode == ApiMode::V1 && !is_known {
-                let message = "nothing is written yet, so nobody knows what kind of keys these are";
+                let message = "cannot encode the split keys: the cluster has no key mode yet, because nothing has been written";
                 return Err(CliError::usage(message)
-                    .with_remedy("say --raw or --txn: the cluster takes no others then"));
+                    .with_remedy("pass --raw or --txn; the split permanently fixes the cluster to that key mode"));
             }
             let layout = match space.mode(&client).await? {
                 KeyMode::Raw => client.layout(),

@@ -1,11 +1,14 @@
-//! What results look like: formats, colours, tables, and keys and values as text.
+//! Output formatting: output formats, colours, tables, and the text encoding of keys and values.
 //!
-//! The one idea is that **a printed key can be typed again**. Keys are text where they are printable and `\xNN`
-//! elsewhere, and [`typed::bytes::key`] reads exactly that back (also `0x…`, the whole key in hexadecimal). JSON has another
-//! rule, because JSON strings have escapes of their own: a field `key` holds the key itself if it is UTF-8, otherwise
-//! the field is called `key_hex` and holds the `0x…` form. Values follow the same rules.
+//! Every printed key can be passed back as an argument. Printable characters appear as text and all
+//! other bytes as `\xNN`. [`typed::bytes::key`] parses this form, as well as a whole key in
+//! hexadecimal (`0x…`).
 //!
-//! Colours are only for terminals, and `NO_COLOR` is respected.
+//! JSON strings have their own escapes, so JSON output uses a different rule. A key that is valid
+//! UTF-8 goes in the field `key`. Any other key goes in the field `key_hex`, in the `0x…` form.
+//! Values follow the same rules as keys.
+//!
+//! By default, colours are used only on terminals, and `NO_COLOR` disables them.
 
 use std::{
     fmt::Write as _,
@@ -17,37 +20,38 @@ use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
 use types::typed;
 
-/// How results are printed.
+/// The output format of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text and tables.
     #[default]
     Table,
-    /// One JSON object, or one a line for lists. Fields are only ever added.
+    /// One JSON object, or one object per line for lists. Later versions may add fields, but never
+    /// remove them.
     Json,
-    /// Columns separated by tabs, without headings.
+    /// Tab-separated columns without headings.
     Plain,
 }
 
 /// When to use colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Color {
-    /// On terminals, unless `NO_COLOR` is set.
+    /// Use colours on terminals, unless `NO_COLOR` is set.
     #[default]
     Auto,
-    /// Always.
+    /// Always use colours.
     Always,
-    /// Never.
+    /// Never use colours.
     Never,
 }
 
 impl Color {
-    /// The style of what goes to stderr.
+    /// Returns the style to use for stderr.
     pub fn stderr(self) -> Style {
         self.style(io::stderr().is_terminal())
     }
 
-    /// The style of what goes to stdout.
+    /// Returns the style to use for stdout.
     pub fn stdout(self) -> Style {
         self.style(io::stdout().is_terminal())
     }
@@ -64,32 +68,32 @@ impl Color {
     }
 }
 
-/// Whether text carries colours.
+/// Whether output includes ANSI colour codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// It does.
+    /// Text with ANSI colour codes.
     Coloured,
-    /// It does not.
+    /// Text without colour codes.
     Plain,
 }
 
 impl Style {
-    /// The label of an error.
+    /// Styles `text` as an error label (bold red).
     pub fn error(self, text: &str) -> String {
         self.paint("1;31", text)
     }
 
-    /// Something that needs attention.
+    /// Styles `text` as a warning (yellow).
     pub fn warning(self, text: &str) -> String {
         self.paint("33", text)
     }
 
-    /// Something that is as it should be.
+    /// Styles `text` as a healthy state (green).
     pub fn good(self, text: &str) -> String {
         self.paint("32", text)
     }
 
-    /// A word that only names what follows.
+    /// Styles `text` as a field label (dim).
     pub fn label(self, text: &str) -> String {
         self.paint("2", text)
     }
@@ -102,18 +106,18 @@ impl Style {
     }
 }
 
-/// Reads how long something may take or live.
+/// Parses a timeout or TTL argument.
 ///
 /// # Errors
-/// It is no duration, or none at all.
+/// Returns an error if `text` is not a valid duration or is zero.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     match typed::duration(text)? {
-        Duration::ZERO => Err("must be more than zero".to_owned()),
+        Duration::ZERO => Err("must be greater than zero".to_owned()),
         duration => Ok(duration),
     }
 }
 
-/// A duration as people read it: three digits and a unit.
+/// Formats a duration with about three significant digits and a unit, e.g. `1.9 ms`.
 pub(crate) fn duration(duration: Duration) -> String {
     let micros = duration.as_secs_f64() * 1e6;
     let (value, unit) = match micros {
@@ -129,7 +133,7 @@ pub(crate) fn duration(duration: Duration) -> String {
     format!("{value:.digits$} {unit}")
 }
 
-/// A number of bytes as people read it.
+/// Formats a byte count with a binary unit, e.g. `1.2 GiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut value = bytes as f64;
@@ -150,17 +154,17 @@ pub(crate) fn warn(global: &super::Global, message: &str) {
     eprintln!("{}: {message}", global.color.stderr().warning("warning"));
 }
 
-/// `1 key`, `2 keys`.
+/// Formats a count with a singular or plural noun, e.g. `1 key` or `2 keys`.
 pub(crate) fn count(n: usize, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
-/// A key, or a value, as text on one line. [`typed::bytes::key`] reads it back.
+/// Escapes a key or value as a single line of text. [`typed::bytes::key`] parses the result back.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     let mut rest = bytes;
     if rest.starts_with(b"0x") {
-        out.push_str("\\x30"); // else it would be read as hexadecimal
+        out.push_str("\\x30"); // so the key is not parsed back as hexadecimal
         rest = &rest[1..];
     }
     for chunk in rest.utf8_chunks() {
@@ -170,7 +174,8 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
                 '\n' => out.push_str("\\n"),
                 '\r' => out.push_str("\\r"),
                 '\t' => out.push_str("\\t"),
-                // `escape_debug` knows what a terminal cannot show: controls, marks of direction, private use.
+                // `escape_debug` detects unprintable characters: control characters, bidirectional
+                // marks and private-use code points.
                 '"' | '\'' => out.push(c),
                 c if c.escape_debug().len() == 1 => out.push(c),
                 c => c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_byte(&mut out, byte)),
@@ -185,7 +190,8 @@ fn push_byte(out: &mut String, byte: u8) {
     write!(out, "\\x{byte:02x}").expect("writing to a string cannot fail");
 }
 
-/// Puts a key or value into a JSON object: as field `name` if it is UTF-8, else as `name_hex` in the form `0x…`.
+/// Inserts a key or value into a JSON object. UTF-8 bytes go in the field `name`, and anything else
+/// goes in `name_hex` as `0x…`.
 pub(crate) fn json_bytes(
     object: &mut serde_json::Map<String, serde_json::Value>,
     name: &str,
@@ -204,18 +210,20 @@ pub(crate) fn json_bytes(
     };
 }
 
-/// Which side the cells of a column stand on.
+/// The alignment of a table column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Align {
-    /// Text.
+    /// Left-aligned, for text.
     Left,
-    /// Numbers.
+    /// Right-aligned, for numbers.
     Right,
 }
 
-/// Rows under headings, columns two blanks apart, without lines. No heading row if all headings are empty.
+/// Renders a borderless table with two spaces between columns. The heading row is omitted if all
+/// headings are empty.
 ///
-/// The last column is always aligned to the left and may have cells of any length (values do).
+/// The last column is always left-aligned. Its cells may be arbitrarily long, so it can hold
+/// values.
 pub(crate) fn table(
     columns: &[(&str, Align)],
     rows: impl IntoIterator<Item = Vec<String>>,
@@ -282,7 +290,7 @@ mod tests {
     #[test]
     fn durations_are_read_and_shown() {
         assert_eq!(parse_duration("1.5"), Ok(Duration::from_millis(1500)));
-        assert!(parse_duration("0s").is_err(), "nothing is done in no time");
+        assert!(parse_duration("0s").is_err(), "a zero duration should be rejected");
         let shown: Vec<String> =
             [812, 1_900, 99_960, 250_000, 1_200_000, 61_000_000, 7_200_000_000]
                 .map(|us| duration(Duration::from_micros(us)))

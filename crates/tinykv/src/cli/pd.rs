@@ -1,4 +1,5 @@
-//! PD's HTTP paths of the scheduler, for what has no RPC. One scheduler that answers is enough.
+//! A client for the scheduler's PD-compatible HTTP API, used for operations that have no RPC. It
+//! tries the endpoints in order and uses the first response.
 
 use std::io;
 
@@ -8,7 +9,7 @@ use types::Code;
 
 use super::{CliError, Exit, Global, config};
 
-/// What is done with a path.
+/// An HTTP method, with the request body if it has one.
 #[derive(Clone, Debug)]
 pub(super) enum Method {
     Get,
@@ -16,10 +17,11 @@ pub(super) enum Method {
     Delete,
 }
 
-/// Asks the scheduler for a path below `/pd/api/v1`.
+/// Sends a request for `path`, relative to `/pd/api/v1`, and returns the JSON response.
 ///
 /// # Errors
-/// None answers; or it refuses, with its own words and code.
+/// Returns `SchedulerUnreachable` if no endpoint responds. If the scheduler rejects the request,
+/// returns its message and error code.
 pub(super) async fn ask(global: &Global, method: Method, path: &str) -> Result<Value, CliError> {
     let (word, body) = match &method {
         Method::Get => ("GET", String::new()),
@@ -33,7 +35,7 @@ pub(super) async fn ask(global: &Global, method: Method, path: &str) -> Result<V
         let address = host_port_for(&address, &security)?;
         let reason = match http::ask(&security, address, &what, &body, global.timeout).await {
             Ok(answer) if answer.status != 0 => return understand(&answer),
-            Ok(_) => "speaks no HTTP".to_owned(),
+            Ok(_) => "did not send a valid HTTP response".to_owned(),
             Err(error) => reason(&error),
         };
         failures.push(EndpointFailure { endpoint: address.to_owned(), reason });
@@ -55,7 +57,7 @@ fn understand(answer: &http::Answer) -> Result<Value, CliError> {
     if answer.is_success() {
         return Ok(value);
     }
-    // A refusal is a sentence with its code behind it.
+    // An error response has the form `message [TK1234]`.
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let coded = text.strip_suffix(']').and_then(|text| text.rsplit_once(" ["));
     let coded = coded.and_then(|(text, code)| Some((text, Code::parse(code)?)));
@@ -73,9 +75,9 @@ mod tests {
     fn refusals_keep_their_code() {
         let answer = |status, body: &str| http::Answer { status, body: body.to_owned() };
         assert_eq!(understand(&answer(200, "[1]")), Ok(serde_json::json!([1])));
-        let refused = understand(&answer(409, "\"store 3 can't leave [TK3009]\"")).unwrap_err();
+        let refused = understand(&answer(409, "\"store 3 cannot be removed [TK3009]\"")).unwrap_err();
         assert_eq!((refused.code(), refused.exit()), (Some(Code::StoreNeeded), Exit::Refused));
-        assert_eq!(refused.to_string(), "store 3 can't leave [TK3009]");
+        assert_eq!(refused.to_string(), "store 3 cannot be removed [TK3009]");
         let unknown = understand(&answer(404, "nothing [here]")).unwrap_err();
         assert_eq!((unknown.code(), unknown.exit()), (Some(Code::InvalidRequest), Exit::Refused));
     }

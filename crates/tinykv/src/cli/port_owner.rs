@@ -1,14 +1,15 @@
-//! Who listens on a port that is taken: the process's id and name, as far as this user may see them.
+//! Finds the ID and name of the process that listens on a port, for "address in use" errors.
 //!
-//! Looks into `/proc`: the socket's inode by address, then the process that has it open. On other systems, or for a
-//! process of somebody else, the answer is that nobody knows.
+//! The lookup reads `/proc`. It finds the socket's inode by address, and then the process that has
+//! the inode open. It finds nothing on systems without `/proc`, or if the process belongs to
+//! another user.
 
 use std::{
     fmt, fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-/// A process that listens.
+/// The process that owns a listening socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Owner {
     pid: u32,
@@ -21,7 +22,7 @@ impl fmt::Display for Owner {
     }
 }
 
-/// The process that listens on `addr`, or on its port on every interface.
+/// Returns the process that listens on `addr`, or on the same port of the wildcard address.
 pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let inodes: Vec<String> = tables
@@ -46,7 +47,8 @@ pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     })
 }
 
-/// The inodes of the sockets of a `/proc/net/tcp` table that keep others from listening on `addr`.
+/// Returns the inodes of the listening sockets in a `/proc/net/tcp` table that conflict with
+/// `addr`.
 fn listening_inodes(table: &str, addr: SocketAddr) -> Vec<String> {
     const LISTEN: &str = "0A";
     table
@@ -65,7 +67,8 @@ fn listening_inodes(table: &str, addr: SocketAddr) -> Vec<String> {
         .collect()
 }
 
-/// `0100007F:094B`: words of the address in the machine's byte order, the port as a number.
+/// Parses a `/proc/net/tcp` address such as `0100007F:094B`. The IP address consists of 32-bit
+/// words in native byte order, and the port is a hexadecimal number.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let words: Vec<[u8; 4]> = ip

@@ -1,13 +1,17 @@
-//! A server process from its first line to its exit code: logs, limits, start, ready file, signals, drain.
+//! The lifecycle of a server process: logging, resource limits, startup, the ready file, signals
+//! and shutdown.
 //!
-//! `tinykv dev`, `tinykv start` and the two front ends of the course differ in their flags and in what they say; what
-//! they do is here. The first signal (INT, TERM, HUP, QUIT) stops gracefully: other stores take over what is led here, then
-//! no new requests are taken, those under way get [`DRAIN_TIMEOUT`], everything is made durable. The second one stops at
-//! once; nothing that was acknowledged is lost then either. To a service with a log file HUP means something else: the file was moved
-//! away, and a new one is wanted.
+//! `tinykv dev`, `tinykv start` and the two course binaries all run through this module. They
+//! differ only in their flags and output.
 //!
-//! `tinykv dev` talks to people: sentences on standard error, unless that carries log records for programs. The others
-//! are services and write log records only.
+//! The first signal (INT, TERM, HUP or QUIT) starts a graceful shutdown. The node transfers its
+//! leaders to other stores and stops accepting requests. It then gives in-flight requests up to
+//! [`DRAIN_TIMEOUT`] to finish, and flushes all data. A second signal exits immediately, which also
+//! loses no acknowledged writes. A service that logs to a file treats HUP differently: it reopens
+//! the file, to support log rotation.
+//!
+//! `tinykv dev` is interactive. It prints human-readable messages to stderr, unless stderr carries
+//! structured logs. The other commands run as services and write only log records.
 
 mod memory;
 
@@ -31,61 +35,63 @@ use super::{CliError, Exit, config::warning_text, output, port_owner};
 
 pub use memory::when_memory_is_short;
 
-/// Below this, a large data set may run out of files: worth a warning.
+/// An open-file limit below this causes a warning, because a large data set may exhaust it.
 pub(super) const FILES_WARN: u64 = 4096;
 
-/// Below this, a store can't work.
+/// The minimum open-file limit that a store needs to start.
 const FILES_MIN: u64 = 256;
 
-/// What to start, and how to talk about it.
+/// The parameters for running a server process.
 #[derive(Debug)]
 pub(super) struct Launch {
-    /// The configuration with its origins and warnings.
+    /// The loaded configuration, including the origin of each value and any warnings.
     pub(super) loaded: Loaded,
-    /// Scheduler, store, or both.
+    /// The roles to run: scheduler, store or both.
     pub(super) roles: Roles,
-    /// Where the addresses go once everything listens.
+    /// The file to write the listen addresses to once the server is ready.
     pub(super) ready_file: Option<PathBuf>,
-    /// Whether the addresses go to standard output as well.
+    /// Whether to also print the listen addresses to stdout.
     pub(super) print_ready: bool,
-    /// Whether somebody watches, who wants sentences rather than log records.
+    /// Whether the process runs interactively, and so should print human-readable messages.
     pub(super) watched: bool,
-    /// Whether text may be coloured.
+    /// Whether output may use colours.
     pub(super) color: bool,
-    /// Names of flags in remedies.
+    /// The flag names to suggest in remedies.
     pub(super) flags: FlagNames,
 }
 
-/// What this front end calls the flags that help when a port is taken.
+/// The names of the listen address flags, which differ between binaries. They appear in the remedy
+/// when a port is in use.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlagNames {
-    /// Where the scheduler listens.
+    /// The flag that sets the scheduler's listen address.
     pub(super) scheduler_addr: &'static str,
-    /// Where the store listens.
+    /// The flag that sets the store's listen address.
     pub(super) store_addr: &'static str,
-    /// Where the store's HTTP server listens.
+    /// The flag that sets the listen address of the HTTP status server.
     pub(super) status_addr: &'static str,
 }
 
-/// Why a process that had no failure ended.
+/// The signal that caused a graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stopped {
-    /// SIGTERM, and everything ended in order.
+    /// The process received SIGTERM.
     Terminated,
-    /// Ctrl-C or another signal, and everything ended in order.
+    /// The process received SIGINT (Ctrl-C), SIGHUP or SIGQUIT.
     Interrupted,
 }
 
-/// Runs a process until a signal or a failure ends it.
+/// Runs the server until it receives a signal or fails.
 ///
 /// # Errors
-/// It did not start; it failed for good; or it was stopped at once by a second signal ([`Exit::Interrupted`]).
+/// Returns an error if startup fails or the server hits a fatal error. Returns
+/// [`Exit::Interrupted`] if a second signal cuts the graceful shutdown short.
 pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let clock = RealClock::new();
     let began = clock.monotonic();
     let log = logging::install(&launch.loaded.config.log, launch.color).map_err(|error| {
         CliError::new(Code::InvalidSetting, error.to_string())
-            .with_remedy("choose another log.file")
+            .with_remedy("set log.file to a writable path")
     })?;
 
     for warning in &launch.loaded.warnings {
@@ -97,7 +103,8 @@ pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let config = &launch.loaded.config;
     log_settings(&launch.loaded);
     if let Some(path) = &launch.ready_file {
-        // Whoever waits for it must not see the one of the start before.
+        // Remove the previous run's ready file, so that a script waiting for it does not proceed
+        // too early.
         remove_stale(path)?;
     }
 
@@ -107,7 +114,7 @@ pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let reopen = log.reopen().filter(|_| !launch.watched);
     let elapsed = || clock.monotonic().saturating_sub(began);
     let result = runtime.block_on(serve(launch, reopen, &elapsed));
-    // What still runs is either idle or was told to stop at once.
+    // Do not wait for the remaining tasks. They are either idle or being abandoned on purpose.
     runtime.shutdown_background();
     if let Err(error) = &result
         && let Some(code) = error.code()
@@ -136,35 +143,38 @@ async fn serve(
     let memory = memory::watch(launch.loaded.config.memory.limit);
     tokio::select! {
         stopped = signals.next() => {
-            launch.say("stopping: requests under way may end (Ctrl-C stops now)\n");
-            tracing::info!("stopping, requests under way may end");
+            launch.say("shutting down: draining in-flight requests (press Ctrl-C to exit immediately)\n");
+            tracing::info!("shutting down, draining in-flight requests");
             let mut shutdown = Box::pin(server.shutdown(DRAIN_TIMEOUT));
             tokio::select! {
                 () = &mut shutdown => Ok(stopped),
                 _ = signals.next() => {
-                    // Dropping it would wait for threads that may sit in a sync; the process ends instead.
+                    // Dropping the future would join threads that may be blocked in fsync. Leak it,
+                    // since the process is about to exit.
                     std::mem::forget(shutdown);
-                    tracing::warn!("stopped at once by a second signal");
+                    tracing::warn!("received a second signal, exiting immediately");
                     Err(CliError::silent(Exit::Interrupted))
                 }
             }
         }
         never = memory, if launch.roles.store => match never {},
         cause = failed => {
-            // The failed part joins threads when it is dropped, and one may hang in the disk.
+            // Dropping the server would join its threads, and one of them may be stuck on the
+            // failed disk.
             std::mem::forget(server);
             Err(CliError::new(cause.code, cause.message))
         }
     }
 }
 
-/// Starts the servers. They adopt the API mode of their cluster unless one was set.
+/// Starts the servers. They adopt the cluster's API mode unless one is configured explicitly.
 async fn start(launch: &Launch) -> Result<Server, StartError> {
     let Launch { loaded, roles, .. } = launch;
     Server::start_with(loaded.config.clone(), *roles, loaded.api_source()).await
 }
 
-/// A failed start for people: a taken port says who has it, and which flag moves ours.
+/// Converts a startup error for display. If a port is in use, the error names the process that
+/// holds it and the flag that selects another address.
 fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     let plain = CliError::new(error.code(), error.to_string()).with_remedy(error.remedy());
     if error.code() != Code::AddressInUse {
@@ -189,10 +199,11 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     );
     let free = format!("{}:0", addr.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host));
     CliError::new(Code::AddressInUse, format!("cannot listen on {addr}: {by}"))
-        .with_remedy(format!("{flag} {free}, or: tinykv status to see if it is your cluster"))
+        .with_remedy(format!("choose another address with {flag} {free}, or run tinykv status to check whether your cluster is already running"))
 }
 
-/// Whether a message names exactly this address: `127.0.0.1:2379` is not in a text about `127.0.0.1:23790`.
+/// Returns whether `message` contains exactly this address. For example, `127.0.0.1:2379` does not
+/// match `127.0.0.1:23790`.
 fn names(message: &str, addr: &str) -> bool {
     !addr.is_empty()
         && message.match_indices(addr).any(|(at, _)| {
@@ -201,7 +212,8 @@ fn names(message: &str, addr: &str) -> bool {
         })
 }
 
-/// Says that everything listens: to the ready file, to standard output, to people, to the log.
+/// Announces that the server is ready: writes the ready file, prints the addresses and the banner
+/// if enabled, and logs the event.
 fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliError> {
     let config = &launch.loaded.config;
     let addresses = Addresses::new(config, &ready);
@@ -233,21 +245,22 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
 }
 
 impl Launch {
-    /// Whether sentences for people go to standard error.
+    /// Returns whether human-readable messages are printed to stderr.
     fn talks(&self) -> bool {
         let log = &self.loaded.config.log;
         self.watched && (log.format == LogFormat::Text || !log.file.as_os_str().is_empty())
     }
 
-    /// Whether log records go where the sentences go: then nothing is said twice.
+    /// Returns whether log records share stderr with the human-readable messages. If so, events are
+    /// not also logged, to avoid duplicates.
     fn is_log_watched(&self) -> bool {
         self.talks() && self.loaded.config.log.file.as_os_str().is_empty()
     }
 
-    /// A sentence for people.
+    /// Prints a human-readable message to stderr, if such messages are enabled.
     fn say(&self, text: &str) {
         if self.talks() {
-            // Nobody is left to hear that standard error is closed.
+            // If stderr is closed, there is nowhere to report the failure.
             let _ = std::io::Write::write_all(&mut std::io::stderr().lock(), text.as_bytes());
         }
     }
@@ -260,7 +273,7 @@ impl Launch {
     }
 }
 
-/// The settings that somebody or something set: one record, not one per setting.
+/// Logs all non-default settings in a single record.
 fn log_settings(loaded: &Loaded) {
     let set: Vec<String> = loaded
         .rows()
@@ -275,7 +288,7 @@ fn log_settings(loaded: &Loaded) {
     tracing::info!(version = env!("CARGO_PKG_VERSION"), data, settings = set.join(" "), "starting");
 }
 
-/// The addresses that others dial.
+/// The advertised addresses of this process's servers.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     scheduler: Option<String>,
@@ -300,7 +313,7 @@ impl Addresses {
         }
     }
 
-    /// One line of JSON: the ready file.
+    /// Formats the addresses as a single line of JSON, which is the content of the ready file.
     fn to_json(&self) -> String {
         let object = serde_json::json!({
             "format": 1,
@@ -314,7 +327,7 @@ impl Addresses {
     }
 }
 
-/// Writes the ready file in one step: whoever sees it sees all of it.
+/// Writes the ready file atomically, so that a reader never sees partial content.
 fn write_ready_file(path: &Path, json: &str) -> Result<(), CliError> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".tmp");
@@ -338,45 +351,45 @@ fn ready_file_error(path: &Path, error: &std::io::Error) -> CliError {
         Code::InvalidSetting,
         format!("cannot write ready file {}: {error}", path.display()),
     )
-    .with_cause("It was named with --ready-file.")
-    .with_remedy("name a file in a folder that exists and that this user may write to")
+    .with_cause("The file was specified with --ready-file.")
+    .with_remedy("choose a path in an existing directory that this user can write to")
 }
 
-/// Raises the soft limit of open files to the hard one.
+/// Raises the soft open-file limit to the hard limit. Returns a warning if the limit is still low.
 ///
 /// # Errors
-/// There are too few for a store at all.
+/// Returns an error if the limit is too low to run a store.
 fn raise_file_limit() -> Result<Option<Problem>, CliError> {
     let before = getrlimit(Resource::Nofile);
-    // Not allowed to, or no need: the limit stays as it is.
+    // Ignore failures. The resulting limit is checked below.
     let _ =
         setrlimit(Resource::Nofile, Rlimit { current: before.maximum, maximum: before.maximum });
     let after = getrlimit(Resource::Nofile).current;
     judge_file_limit(before.current, after)
 }
 
-/// `None` as a limit: unlimited.
+/// Checks the open-file limit `after` the attempt to raise it. `None` means unlimited.
 fn judge_file_limit(before: Option<u64>, after: Option<u64>) -> Result<Option<Problem>, CliError> {
     let Some(limit) = after.filter(|limit| *limit < FILES_WARN) else { return Ok(None) };
     let raised = match before {
-        Some(before) if before < limit => format!("raised {before} to {limit}"),
+        Some(before) if before < limit => format!("was raised from {before} to {limit}"),
         _ => format!("is {limit}"),
     };
-    let message = format!("the limit of open files {raised} (the hard limit)");
+    let message = format!("the open-file limit {raised} (the hard limit)");
     if limit < FILES_MIN {
-        let message = format!("{message}, a store needs {FILES_MIN}");
+        let message = format!("{message}, but a store needs at least {FILES_MIN}");
         return Err(CliError::new(Code::LowFileLimit, message));
     }
     Ok(Some(Problem { code: Code::LowFileLimit, origin: None, message, remedy: None }))
 }
 
-/// The signals that stop a process.
+/// Listeners for the signals that stop the process.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hang_up: Signal,
     quit: Signal,
-    /// What HUP asks for, if it does not stop the process.
+    /// If set, SIGHUP reopens the log file instead of stopping the process.
     reopen: Option<logging::Reopen>,
 }
 
@@ -391,7 +404,7 @@ impl Signals {
         })
     }
 
-    /// The next one. Cancel-safe.
+    /// Waits for the next shutdown signal. This method is cancel-safe.
     async fn next(&mut self) -> Stopped {
         loop {
             tokio::select! {
@@ -402,7 +415,7 @@ impl Signals {
                     None => return Stopped::Interrupted,
                     Some(reopen) => {
                         reopen.request();
-                        tracing::info!("the log file is opened again");
+                        tracing::info!("reopening the log file");
                     }
                 },
             }
@@ -410,13 +423,13 @@ impl Signals {
     }
 }
 
-/// What `tinykv dev` greets with.
+/// The startup banner of `tinykv dev`.
 struct Banner<'a> {
     version: &'a str,
     cluster_id: u64,
     data: Option<&'a Path>,
     addresses: &'a Addresses,
-    /// That of its URLs.
+    /// The URL scheme of the status servers: `http` or `https`.
     scheme: &'a str,
     memory_limit: u64,
     memory_used: Option<u64>,
@@ -426,12 +439,12 @@ struct Banner<'a> {
 impl std::fmt::Display for Banner<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let data = match self.data {
-            Some(path) => format!("data in {} (--memory keeps nothing)", path.display()),
-            None => "data in memory, nothing is kept".to_owned(),
+            Some(path) => format!("data in {} (use --memory for a throwaway cluster)", path.display()),
+            None => "data in memory, lost on exit".to_owned(),
         };
         writeln!(f, "tinykv {} · dev cluster {} · {data}\n", self.version, self.cluster_id)?;
         let schedulers = self.addresses.schedulers.join("  ");
-        writeln!(f, "  scheduler  {schedulers:<18} any TiKV client connects here")?;
+        writeln!(f, "  scheduler  {schedulers:<18} PD endpoint for TiKV clients")?;
         writeln!(f, "  store      {}", self.addresses.stores.join("  "))?;
         for status in &self.addresses.status {
             writeln!(f, "  status     {}://{status}/metrics", self.scheme)?;
@@ -443,7 +456,7 @@ impl std::fmt::Display for Banner<'_> {
         }
         let endpoint = match self.addresses.scheduler.as_deref() {
             None | Some("127.0.0.1:2379") => String::new(),
-            // A shell would take the brackets of an IPv6 address for a pattern.
+            // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.
             Some(other) if other.starts_with('[') => format!(" -e '{other}'"),
             Some(other) => format!(" -e {other}"),
         };
@@ -452,7 +465,7 @@ impl std::fmt::Display for Banner<'_> {
             "ready in {:.2} s — try:  tinykv put hello world{endpoint} && tinykv get hello{endpoint}",
             self.elapsed.as_secs_f64()
         )?;
-        writeln!(f, "Ctrl-C stops it; twice stops it now.")
+        writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")
     }
 }
 

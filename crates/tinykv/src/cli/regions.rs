@@ -1,4 +1,4 @@
-//! `tinykv regions`: which keys lie where, and whether they can be read and written.
+//! `tinykv regions`: lists regions with their key ranges, leaders, replicas and availability.
 
 use std::{
     collections::BTreeSet,
@@ -19,21 +19,23 @@ use super::{
     status::{Facts, is_served},
 };
 
-/// Arguments of `tinykv regions`.
+/// Arguments for `tinykv regions`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
-    tinykv regions                        all of them, in the order of their keys\n  \
-    tinykv regions user/5000              the one with that key\n  \
-    tinykv regions --check down-peer      those with a replica that does not answer")]
+    tinykv regions                        list all regions in key order\n  \
+    tinykv regions user/5000              show the region that contains this key\n  \
+    tinykv regions --check down-peer      list regions with an unresponsive replica\n\n\
+    The STATE column is \"serves\" if the region is available for reads and writes, and \"stands still\" if it is unavailable.")]
 pub(super) struct RegionsArgs {
-    /// Only the region that has this key.
+    /// Show only the region that contains this key.
     #[arg(value_parser = parse_key)]
     key: Option<Key>,
-    /// Only regions with a replica on this store.
+    /// Show only regions with a replica on this store.
     #[arg(long, value_name = "ID")]
     store: Option<u64>,
-    /// Only regions in this trouble: miss-peer, extra-peer, down-peer, pending-peer, learner-peer, empty-region, one-machine.
-    #[arg(long, value_name = "WHAT")]
+    /// Show only regions in this condition: miss-peer, extra-peer, down-peer, pending-peer,
+    /// learner-peer, empty-region or one-machine (would lose quorum if a single machine failed).
+    #[arg(long, value_name = "CONDITION")]
     check: Option<String>,
     #[command(flatten)]
     space: SpaceArgs,
@@ -92,8 +94,8 @@ fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
         Format::Table => {
             let columns = [
                 ("REGION", Align::Left),
-                ("FROM", Align::Left),
-                ("UP TO", Align::Left),
+                ("START KEY", Align::Left),
+                ("END KEY", Align::Left),
                 ("LEADER", Align::Left),
                 ("STORES", Align::Left),
                 ("STATE", Align::Left),
@@ -103,7 +105,8 @@ fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
     }
 }
 
-/// A region's bound as a user key, where it is one.
+/// Formats a region boundary, decoding it to a user key where possible. An empty boundary prints as
+/// `unbounded`.
 fn bound(bound: &Bytes, layout: KeyLayout, unbounded: &str) -> String {
     if bound.is_empty() {
         return unbounded.to_owned();
@@ -112,7 +115,7 @@ fn bound(bound: &Bytes, layout: KeyLayout, unbounded: &str) -> String {
     escape(&user.unwrap_or_else(|| bound.clone()))
 }
 
-/// A region on one line, its bounds as user keys where they are some.
+/// Formats a region as a single line, with its boundaries decoded to user keys where possible.
 pub(super) fn region_text(info: &RegionInfo, layout: KeyLayout) -> String {
     let region = &info.region;
     let replicas: Vec<String> = region.peers.iter().map(|peer| peer.store_id.to_string()).collect();
@@ -128,7 +131,7 @@ pub(super) fn region_text(info: &RegionInfo, layout: KeyLayout) -> String {
     )
 }
 
-/// A region as one object; bounds in stored form.
+/// Formats a region as a JSON object. The boundaries stay in their encoded form.
 pub(super) fn region_json(info: &RegionInfo) -> String {
     let region = &info.region;
     let mut object = serde_json::Map::new();

@@ -1,6 +1,8 @@
-//! `tinykv dev` and `tinykv start`: flags in, a running process out. What the process does is in `process.rs`.
+//! `tinykv dev` and `tinykv start`: translate flags into settings and run the server process (see
+//! `process.rs`).
 //!
-//! Ctrl-C is how one stops `tinykv dev`: after a clean stop the exit code is 0, whichever signal it was.
+//! Ctrl-C is the normal way to stop `tinykv dev`, so a graceful shutdown exits with code 0
+//! regardless of the signal.
 
 use std::path::{Path, PathBuf};
 
@@ -16,42 +18,44 @@ use super::{
     process::{self, FlagNames, Launch},
 };
 
-/// Arguments of `tinykv dev`.
+/// Arguments for `tinykv dev`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
-    tinykv dev                              data in ./tinykv-data\n  \
-    tinykv dev --memory                     keeps nothing\n  \
-    tinykv dev --stores 3                   three replicas of everything\n  \
-    tinykv dev --config storage.api=v2      raw and transactional data side by side\n  \
+    tinykv dev                              store data in ./tinykv-data\n  \
+    tinykv dev --memory                     keep data in memory only\n  \
+    tinykv dev --stores 3                   run three stores, with three replicas per region\n  \
+    tinykv dev --config storage.api=v2      allow both raw and transactional data\n  \
     tinykv dev --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0 --ready-file ready.json")]
 pub(super) struct DevArgs {
-    /// How many stores [default: as many as the data have, at first 1].
+    /// Number of stores [default: as many as the data directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     stores: Option<u16>,
-    /// How many scheduler members; others take the ports after the first one's [default: as many as the data have, at first 1].
+    /// Number of scheduler members, which listen on consecutive ports [default: as many as the data
+    /// directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     schedulers: Option<u16>,
-    /// Folder of the data [default: ./tinykv-data].
+    /// Data directory [default: ./tinykv-data].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Keep nothing.
+    /// Keep all data in memory. The data is lost when the process exits.
     #[arg(long, conflicts_with = "data")]
     memory: bool,
-    /// Where the scheduler listens; clients connect here. Port 0 takes a free one.
+    /// Listen address of the scheduler, which is the endpoint for clients. Port 0 selects a free
+    /// port.
     #[arg(long, value_name = "HOST:PORT")]
     scheduler_addr: Option<String>,
-    /// Where the store listens; others take the ports after it.
+    /// Listen address of the first store. Additional stores use the following ports.
     #[arg(long, value_name = "HOST:PORT")]
     store_addr: Option<String>,
-    /// Where the store's HTTP server listens.
+    /// Listen address of the store's HTTP status server.
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
-    /// Write the addresses as JSON into this file when everything is ready.
+    /// Write the listen addresses to this file as JSON once the cluster is ready.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
 
-/// Arguments of `tinykv start`.
+/// Arguments for `tinykv start`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
     tinykv start --roles scheduler --data /var/lib/tinykv\n  \
@@ -59,51 +63,52 @@ pub(super) struct DevArgs {
     tinykv start --roles scheduler --scheduler-addr 10.0.0.4:2379 --join 10.0.0.1:2379\n  \
     tinykv start --roles store --data /var/lib/tinykv -e 10.0.0.1:2379 --addr 10.0.0.2:20160")]
 pub(super) struct StartArgs {
-    /// What the node is.
+    /// Comma-separated list of the roles that this node runs.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "scheduler,store")]
     roles: Vec<Role>,
-    /// Folder of the data [default: ./tinykv-data].
+    /// Data directory [default: ./tinykv-data].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Keep nothing.
+    /// Keep all data in memory. The data is lost when the process exits.
     #[arg(long, conflicts_with = "data")]
     memory: bool,
-    /// Where the store listens.
+    /// Listen address of the store.
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
-    /// What clients and other nodes dial to reach the store.
+    /// Store address to advertise to clients and other nodes.
     #[arg(long, value_name = "HOST:PORT")]
     advertise_addr: Option<String>,
-    /// Where the store's HTTP server listens.
+    /// Listen address of the store's HTTP status server.
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
-    /// Where the scheduler listens.
+    /// Listen address of the scheduler.
     #[arg(long, value_name = "HOST:PORT")]
     scheduler_addr: Option<String>,
-    /// What clients, stores and other schedulers dial to reach the scheduler.
+    /// Scheduler address to advertise to clients, stores and other scheduler members.
     #[arg(long, value_name = "HOST:PORT")]
     advertise_scheduler_addr: Option<String>,
-    /// All schedulers with which a new cluster begins, this one among them. The same list for each of them.
+    /// Addresses of all initial scheduler members of a new cluster, including this one. Every
+    /// member must be given the same list.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', conflicts_with = "join")]
     initial_cluster: Vec<String>,
-    /// Schedulers whose cluster this one joins.
+    /// Addresses of existing scheduler members whose cluster this scheduler should join.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     join: Vec<String>,
-    /// Write the addresses as JSON into this file when everything is ready.
+    /// Write the listen addresses to this file as JSON once the node is ready.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
 
-/// A part of a node.
+/// A role that a node can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// Places regions, hands out timestamps and ids.
+    /// Places regions on stores and allocates timestamps and IDs, like TiKV's PD.
     Scheduler,
-    /// Keeps data.
+    /// Stores region replicas and serves reads and writes.
     Store,
 }
 
-/// Starts a whole cluster in this process, and returns when it has stopped.
+/// Runs `tinykv dev`: starts a complete cluster in this process, and returns when it has shut down.
 pub(super) fn dev(global: &Global, args: DevArgs) -> Result<(), CliError> {
     let launch = Launch {
         loaded: config::load(global, Base::Dev, Roles::ALL, dev_flags(&args))?,
@@ -121,7 +126,7 @@ pub(super) fn dev(global: &Global, args: DevArgs) -> Result<(), CliError> {
     process::run(&launch).map(|_| ())
 }
 
-/// Starts one node, and returns when it has stopped.
+/// Runs `tinykv start`: starts a single node, and returns when it has shut down.
 pub(super) fn start(global: &Global, args: StartArgs) -> Result<(), CliError> {
     let roles = Roles {
         scheduler: args.roles.contains(&Role::Scheduler),
@@ -218,7 +223,7 @@ mod tests {
     #[test]
     fn dev_flags_become_settings() {
         let line = "tinykv dev --memory --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0";
-        let (global, Command::Dev(args)) = parse(line) else { panic!("not dev") };
+        let (global, Command::Dev(args)) = parse(line) else { panic!("expected the dev subcommand") };
         let loaded = config::load(&global, Base::Dev, Roles::ALL, dev_flags(&args)).unwrap();
         assert!(loaded.config.keeps_nothing());
         for setting in ["scheduler.addr", "server.addr", "server.status-addr"] {
@@ -229,7 +234,7 @@ mod tests {
     #[test]
     fn start_flags_become_settings() {
         let line = "tinykv start --roles store --data d --addr h:1 --advertise-addr h:2 -e 10.0.0.1:2379,10.0.0.2:2379 -v";
-        let (global, Command::Start(args)) = parse(line) else { panic!("not start") };
+        let (global, Command::Start(args)) = parse(line) else { panic!("expected the start subcommand") };
         assert_eq!(args.roles, [Role::Store]);
         let config = config::load(&global, Base::Server, Roles::ALL, start_flags(&global, &args))
             .unwrap()
@@ -242,15 +247,15 @@ mod tests {
         assert_eq!(config.scheduler.endpoints, ["10.0.0.1:2379", "10.0.0.2:2379"]);
         assert_eq!(config.log.level, server::config::LogLevel::Debug);
 
-        let (global, Command::Start(args)) = parse("tinykv start") else { panic!("not start") };
+        let (global, Command::Start(args)) = parse("tinykv start") else { panic!("expected the start subcommand") };
         assert_eq!(args.roles, [Role::Scheduler, Role::Store]);
-        assert!(start_flags(&global, &args).is_empty(), "what nobody named hides no file");
+        assert!(start_flags(&global, &args).is_empty(), "omitted flags should not override the configuration file");
         let line = "tinykv start -e 127.0.0.1:2379";
-        let (global, Command::Start(args)) = parse(line) else { panic!("not start") };
+        let (global, Command::Start(args)) = parse(line) else { panic!("expected the start subcommand") };
         assert_eq!(
             start_flags(&global, &args).len(),
             1,
-            "the usual endpoint hides a file's, if named"
+            "an explicit endpoint should override the configuration file, even if it equals the default"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! `tinykv scheduler`: the members of the scheduler, and which of them leads.
+//! `tinykv scheduler`: lists and removes scheduler members, and shows or transfers their
+//! leadership.
 
 use std::{
     collections::BTreeMap,
@@ -16,13 +17,14 @@ use super::{
     output::{Align, table},
 };
 
-/// Arguments of `tinykv scheduler`.
+/// Arguments for `tinykv scheduler`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
-    tinykv scheduler                 the members, and which of them leads\n  \
-    tinykv scheduler transfer        before the machine of the leader is restarted\n  \
-    tinykv scheduler remove 4001     a member that is lost, or not needed any more\n\n\
-    A new member is started with: tinykv start --roles scheduler --join HOST:PORT")]
+    tinykv scheduler                 list the members and their roles\n  \
+    tinykv scheduler transfer        transfer leadership, e.g. before restarting the leader's machine\n  \
+    tinykv scheduler remove 4001     remove a member that is lost or no longer needed\n\n\
+    The ROLE column is \"leads\" for the leader, \"votes\" for a follower (voter), and \"learns\" for a learner, which does not count towards the quorum.\n\n\
+    To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT")]
 pub(super) struct SchedulerArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -30,23 +32,24 @@ pub(super) struct SchedulerArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the members.
+    /// List the scheduler members and their roles.
     Members,
-    /// Print where the leader is.
+    /// Print the address of the scheduler leader.
     Leader,
-    /// Have another member lead.
+    /// Transfer the scheduler's leadership to another member.
     Transfer {
-        /// Which one [default: whichever can].
+        /// ID of the member that should become the leader [default: any eligible member].
         id: Option<u64>,
     },
-    /// Send a member away, for good. Its process stops.
+    /// Permanently remove a scheduler member. The member's process then exits.
     Remove {
-        /// Which one.
+        /// ID of the member to remove.
         id: u64,
     },
 }
 
-/// Does what is asked, and shows the members then.
+/// Runs `tinykv scheduler`. Performs the requested action, if any, and then prints the members or
+/// the leader.
 pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> {
     let wants_leader = matches!(args.action, Some(Action::Leader));
     let members = block_on(async {
@@ -56,7 +59,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             Some(Action::Transfer { id }) => client.transfer_leader(id).await,
             Some(Action::Remove { id }) => client.remove_member(id).await,
         };
-        let remedy = "`tinykv scheduler members` lists the members with their ids and votes";
+        let remedy = "run `tinykv scheduler members` to list the members with their IDs and roles";
         done.map_err(|error| CliError::from(error).listed_by(remedy))?;
         let members = client.members().await?;
         Ok(match wants_leader {
@@ -95,13 +98,13 @@ fn to_json(member: &MemberInfo) -> serde_json::Value {
     json!({ "id": member.id, "name": member.name, "address": address, "leads": member.is_leader })
 }
 
-/// What is listed.
+/// The scheduler members, with their voting status and reachability.
 #[derive(Debug, Default)]
 struct Members {
     members: Vec<MemberInfo>,
-    /// Those without a vote.
+    /// The IDs of the members that do not vote.
     learners: Vec<u64>,
-    /// Those that do not answer, and why not.
+    /// The members that this machine cannot reach, by ID, with the reason.
     away: BTreeMap<u64, String>,
 }
 
@@ -146,7 +149,7 @@ impl Members {
                     ("MEMBER", Align::Left),
                     ("NAME", Align::Left),
                     ("ADDRESS", Align::Left),
-                    ("", Align::Left),
+                    ("ROLE", Align::Left),
                 ];
                 table(&columns, self.members.iter().map(row))
             }

@@ -1,14 +1,19 @@
-//! `tinykv shell`: data and cluster at a prompt, or a script from standard input.
+//! `tinykv shell`: runs data and cluster commands interactively, or as a script from standard
+//! input.
 //!
-//! On a terminal there is line editing, history (`$XDG_STATE_HOME/tinykv/history`) and completion, an error leaves
-//! the prompt standing, and Ctrl-C stops the command under way. From a pipe or file the same lines are a script: no prompt,
-//! no times, results on stdout, and the first error ends it with its exit code (`--keep-going` goes on and ends with
-//! the code of the first).
+//! On a terminal, the shell provides line editing, history (`$XDG_STATE_HOME/tinykv/history`) and
+//! completion. An error returns to the prompt, and Ctrl-C cancels the running command.
 //!
-//! After `begin` all data commands belong to one transaction, until `commit` or `rollback`; a transaction that is under
-//! way when the shell ends is given up. Without it, each command on transactional data is a transaction of its own.
+//! If standard input is a pipe or a file, the lines run as a script, without prompts or timings.
+//! Results go to stdout. The first error stops the script and determines the exit code. With
+//! `--keep-going`, the script continues, and still exits with the code of the first error.
 //!
-//! The language is in `shell/parse.rs`; what data commands do and print is in `data.rs`, for here and the command line.
+//! After `begin`, all data commands run in one transaction until `commit` or `rollback`. A
+//! transaction that is still open when the shell exits is rolled back. Outside a transaction, each
+//! command on transactional data commits automatically.
+//!
+//! `shell/parse.rs` parses the commands. `data.rs` executes the data commands, for both the shell
+//! and the command line.
 
 mod parse;
 
@@ -37,19 +42,19 @@ use super::{
     status, txn_data,
 };
 
-/// `tinykv shell`.
+/// Arguments for `tinykv shell`.
 #[derive(Debug, Args)]
 pub(super) struct ShellArgs {
-    /// In a script: go on after an error.
+    /// When running a script, continue after an error instead of exiting.
     #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
     space: SpaceArgs,
 }
 
-/// `tinykv shell`.
+/// Runs `tinykv shell`.
 pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
-    // A worker of its own keeps connections alive while nobody types.
+    // Use a worker thread, so that connections stay alive while the main thread waits for input.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let (client, mode) = runtime.block_on(data::until_interrupted(async {
@@ -80,7 +85,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     }
 }
 
-/// Whether to read another line.
+/// Whether the shell should read another line or exit.
 #[derive(PartialEq, Eq)]
 enum Next {
     Line,
@@ -91,7 +96,7 @@ struct Repl {
     client: Client,
     raw: RawClient,
     txns: TxnClient,
-    /// The transaction that was begun.
+    /// The open transaction, if any.
     txn: Option<Transaction>,
     runtime: tokio::runtime::Runtime,
     global: Global,
@@ -102,7 +107,7 @@ struct Repl {
 }
 
 impl Repl {
-    /// Reads lines from a terminal until its user leaves.
+    /// Reads and executes commands from the terminal until the user quits.
     fn converse(&mut self) -> Result<(), CliError> {
         let endpoints = self.global.endpoints().join(",");
         let mode = prompt_word(self.mode);
@@ -117,7 +122,7 @@ impl Repl {
         editor.set_helper(Some(Words));
         let history = history_file();
         if let Some(path) = &history {
-            // Without a history it is still a shell.
+            // History is optional, so ignore errors.
             let _ = path.parent().map(std::fs::create_dir_all);
             let _ = editor.load_history(path);
         }
@@ -137,7 +142,7 @@ impl Repl {
                 Ok(Next::Line) => {}
                 Ok(Next::Leave) => break,
                 Err(error) if error.exit() == Exit::Interrupted => {
-                    eprintln!("interrupted; a write may still happen")
+                    eprintln!("interrupted; an in-flight write may still be applied")
                 }
                 Err(error) => drop(error.report(&self.global)),
             }
@@ -148,7 +153,7 @@ impl Repl {
         Ok(())
     }
 
-    /// Executes the lines of a script.
+    /// Executes a script line by line.
     fn run_script(&mut self, script: impl io::BufRead, keep_going: bool) -> Result<(), CliError> {
         let mut first = None;
         for (number, line) in script.lines().enumerate() {
@@ -157,7 +162,7 @@ impl Repl {
                 Ok(Next::Leave) => break,
                 Err(error) => error.at(&format!("line {}", number + 1)),
             };
-            // Without a code it was Ctrl-C, or nobody reads what is printed.
+            // An error without a code means Ctrl-C or a closed stdout. Both stop the script.
             if !keep_going || error.code().is_none() {
                 return Err(error);
             }
@@ -169,9 +174,9 @@ impl Repl {
 
     fn execute(&mut self, line: &str) -> Result<Next, CliError> {
         let wrong =
-            |message| CliError::usage(message).with_cause("The shell did not understand the line.");
+            |message| CliError::usage(message).with_cause("The line is not a valid shell command.");
         let command = parse::parse(line)
-            .map_err(|message| wrong(message).with_remedy("\\? lists the commands"))?;
+            .map_err(|message| wrong(message).with_remedy("type \\? to list the commands"))?;
         let format = self.global.output;
         match command {
             None => {}
@@ -180,7 +185,7 @@ impl Repl {
             Some(Command::Out(format)) => self.global.output = format,
             Some(Command::Time(shows)) => {
                 self.shows_time = shows.unwrap_or(!self.shows_time);
-                self.note(if self.shows_time { "times are shown" } else { "times are not shown" });
+                self.note(if self.shows_time { "timing is on" } else { "timing is off" });
             }
             Some(Command::Raw) => self.mode = KeyMode::Raw,
             Some(Command::Txn) => self.mode = KeyMode::Txn,
@@ -203,9 +208,9 @@ impl Repl {
 
     fn begin(&mut self, locking: Locking) -> Result<(), CliError> {
         if self.txn.is_some() {
-            return Err(CliError::usage("a transaction is under way")
-                .with_cause("There is one at a time.")
-                .with_remedy("commit or rollback"));
+            return Err(CliError::usage("a transaction is already in progress")
+                .with_cause("The shell supports only one open transaction at a time.")
+                .with_remedy("end the transaction with commit or rollback first"));
         }
         let txn = self.wait(async {
             Ok(match locking {
@@ -214,20 +219,20 @@ impl Repl {
             })
         })?;
         if self.is_interactive {
-            self.note(&format!("transaction {} has begun", txn.start_ts()));
+            self.note(&format!("started transaction {}", txn.start_ts()));
         }
         self.txn = Some(txn);
         Ok(())
     }
 
-    /// Ends the transaction, whatever comes of it.
+    /// Commits the open transaction. The transaction is closed even if the commit fails.
     fn commit(&mut self) -> Result<(), CliError> {
         let txn = self.take_txn("commit")?;
         let commit_ts = self.wait(async { Ok(txn_data::commit(txn, &self.txns).await?) })?;
         if self.is_interactive {
             self.note(&match commit_ts {
                 Some(ts) => format!("committed at {ts}"),
-                None => "there was nothing to write".to_owned(),
+                None => "nothing to commit".to_owned(),
             });
         }
         Ok(())
@@ -244,9 +249,9 @@ impl Repl {
 
     fn take_txn(&mut self, what: &str) -> Result<Transaction, CliError> {
         self.txn.take().ok_or_else(|| {
-            CliError::usage(format!("{what}: no transaction is under way"))
-                .with_cause("None was begun, or it has ended.")
-                .with_remedy("begin")
+            CliError::usage(format!("cannot {what}: no transaction is in progress"))
+                .with_cause("No transaction was started, or it has already ended.")
+                .with_remedy("start a transaction with begin")
         })
     }
 
@@ -271,7 +276,7 @@ impl Repl {
         if self.shows_time {
             self.note(&outcome(op, pairs, self.clock.monotonic() - started));
         } else if self.is_interactive && is_cut(op, pairs) {
-            self.note("there may be more: scan … limit N");
+            self.note("there may be more keys; use scan … limit N");
         }
         Ok(())
     }
@@ -283,7 +288,7 @@ impl Repl {
         };
         let found = self.wait(async { Ok(self.client.region_of(layout, key.clone()).await?) })?;
         let info = found.ok_or_else(|| {
-            CliError::new(Code::RegionNotFound, format!("no region is known for {}", escape(&key)))
+            CliError::new(Code::RegionNotFound, format!("no region found for key {}", escape(&key)))
         })?;
         let text = match self.global.output {
             Format::Json => region_json(&info),
@@ -296,13 +301,13 @@ impl Repl {
         self.runtime.block_on(data::until_interrupted(work))
     }
 
-    /// Says something that is no data.
+    /// Prints an informational message to stderr.
     fn note(&self, text: &str) {
         eprintln!("{}", self.global.color.stderr().label(text));
     }
 }
 
-/// The mode as the prompt has it.
+/// Returns the name of the key mode, as shown in the prompt.
 fn prompt_word(mode: KeyMode) -> &'static str {
     match mode {
         KeyMode::Raw => "raw",
@@ -310,7 +315,7 @@ fn prompt_word(mode: KeyMode) -> &'static str {
     }
 }
 
-/// What a data command has done, and how long it took.
+/// Formats the summary line that follows a data command, including its latency.
 fn outcome(op: &Op, pairs: usize, took: Duration) -> String {
     let took = output::duration(took);
     match op {
@@ -319,18 +324,18 @@ fn outcome(op: &Op, pairs: usize, took: Duration) -> String {
             format!("ok ({took})")
         }
         Op::Scan { .. } if is_cut(op, pairs) => {
-            format!("{} ({took}); there may be more: scan … limit N", count(pairs, "key"))
+            format!("{} ({took}); there may be more keys, use scan … limit N", count(pairs, "key"))
         }
         Op::Scan { .. } => format!("{} ({took})", count(pairs, "key")),
     }
 }
 
-/// Whether a scan has ended at its limit.
+/// Returns whether `op` is a scan that stopped at its limit.
 fn is_cut(op: &Op, pairs: usize) -> bool {
     matches!(op, Op::Scan { limit: Some(limit), .. } if *limit == pairs && pairs > 0)
 }
 
-/// Where lines are remembered.
+/// Returns the path of the history file, following the XDG base directory specification.
 fn history_file() -> Option<PathBuf> {
     let absolute =
         |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
@@ -339,7 +344,7 @@ fn history_file() -> Option<PathBuf> {
     Some(state.join("tinykv/history"))
 }
 
-/// Completes the first word of a line, and the formats of `\out`.
+/// Tab completion for command names and their keyword arguments.
 struct Words;
 
 impl Helper for Words {}
@@ -363,7 +368,7 @@ impl Completer for Words {
     }
 }
 
-/// What may stand at the end of `line` instead of its last word, and where that begins.
+/// Returns the start offset of the last word in `line`, and the possible completions of that word.
 fn complete(line: &str) -> (usize, Vec<String>) {
     let candidates: &[&str] = match line.trim_start().split_once(char::is_whitespace) {
         None => &parse::WORDS,
@@ -407,7 +412,7 @@ mod tests {
         );
         assert_eq!(outcome(&Op::Get { key, bare: false }, 1, took), "(1.9 ms)");
         assert_eq!(outcome(&scan, 1, took), "1 key (1.9 ms)");
-        assert_eq!(outcome(&scan, 3, took), "3 keys (1.9 ms); there may be more: scan … limit N");
+        assert_eq!(outcome(&scan, 3, took), "3 keys (1.9 ms); there may be more keys, use scan … limit N");
     }
 
     #[test]

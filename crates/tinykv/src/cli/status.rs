@@ -1,11 +1,14 @@
-//! `tinykv status`: the health of a cluster on one screen, and the answer to what users ask first: can every key be read
-//! and written?
+//! `tinykv status`: a one-screen summary of cluster health that shows first whether all keys are
+//! available.
 //!
-//! What is known comes from the scheduler: members, stores with their last heartbeat, and every region; and each store is
-//! dialled ([`Facts`]). Ages are judged by the scheduler's clock (a timestamp), not by this machine's. A cluster is healthy
-//! when every store is there and every region has a leader and as many living replicas as it should and could have.
+//! The data comes from the scheduler, which reports its members, the stores with their last
+//! heartbeats, and all regions. The command also probes each store directly (see [`Facts`]).
+//! Heartbeat ages are measured against a timestamp from the scheduler, not against the local clock.
+//! A cluster is healthy if every store is reachable, and every region has a leader and the
+//! configured number of live replicas (or one per store, if there are fewer stores).
 //!
-//! Asking (`facts.rs`), judging (`judge.rs`) and printing are apart, so that the wording is tested without a server.
+//! Gathering (`facts.rs`), evaluation (`health.rs`) and formatting are separate, so that the output
+//! can be tested without a server.
 
 mod certificates;
 mod facts;
@@ -29,31 +32,42 @@ pub(super) use certificates::{Reports, Warning};
 pub(super) use facts::Facts;
 pub(super) use judge::is_served;
 
-/// `tinykv status`.
+/// Arguments for `tinykv status`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Exit codes: 0 if everything is as it should be, 8 if not, 4 if no scheduler answers."
+    after_long_help = "Store states:\n  \
+    up          healthy\n  \
+    busy        overloaded\n  \
+    unreached   unreachable from this machine\n  \
+    silent      disconnected: the scheduler has received no heartbeat for 30 s\n  \
+    down        no heartbeat for longer than schedule.max-store-down-time\n  \
+    leaving     being decommissioned (PD's Offline state)\n  \
+    gone        decommissioned (PD's Tombstone state)\n\n\
+    Lines that start with ! are problems, and lines that start with · are notes.\n\n\
+    Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler responds."
 )]
 pub(super) struct StatusArgs {}
 
-/// What `tinykv status` shows. The JSON form; fields are only ever added.
+/// The cluster status. The struct is serialized as JSON output, so fields may be added but not
+/// renamed or removed.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Status {
     cluster_id: u64,
     healthy: bool,
     api_mode: &'static str,
-    /// What the first write decided, in API mode v1.
+    /// In API mode v1, the key mode (raw or transactional) that the first write pinned.
     key_mode: Option<&'static str>,
     schedulers: Vec<Member>,
     stores: Vec<Store>,
     regions: Regions,
-    /// What is not as it should be, for people.
+    /// Human-readable problems. Any problem makes the cluster unhealthy.
     problems: Vec<String>,
-    /// What is as good as it can be, or passes, and is worth knowing.
+    /// Human-readable notes about unavoidable or temporary conditions. They do not affect
+    /// `healthy`.
     notes: Vec<String>,
     gc_barriers: Vec<Barrier>,
     certificates: Vec<certificates::Listed>,
-    /// Whether every node has a roles file. `None` if that is unknown, for example without TLS.
+    /// Whether every node has a roles file. `None` if unknown, for example because TLS is disabled.
     roles_enforced: Option<bool>,
 }
 
@@ -77,9 +91,9 @@ struct Store {
     id: u64,
     address: String,
     state: &'static str,
-    /// The version of TiKV whose interfaces it has.
+    /// The TiKV version that the store is compatible with.
     version: String,
-    /// Its program and that one's version.
+    /// The name and version of the store's binary, e.g. `tinykv-0.1.0`.
     program: String,
     regions: usize,
     leaders: usize,
@@ -94,21 +108,23 @@ struct Store {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 struct Regions {
     count: usize,
-    /// Their keys can't be read or written now: no leader, or no majority.
+    /// The number of regions that cannot serve reads or writes, because they have no leader or no
+    /// quorum.
     unavailable: usize,
-    /// Nobody leads them who is there: reads and writes wait.
+    /// The number of regions without a leader on a reachable store.
     leaderless: usize,
-    /// The disk of their leader is full.
+    /// The number of regions whose leader has a full disk.
     read_only: usize,
-    /// They have fewer living replicas than they should and could have.
+    /// The number of regions with fewer live replicas than the replica count, capped at the number
+    /// of stores that are up.
     under_replicated: usize,
-    /// They lose their majority if one machine fails.
+    /// The number of regions that would lose quorum if a single machine failed.
     on_one_machine: usize,
-    /// Ranges of keys of which the scheduler knows no region.
+    /// The number of key ranges that no region known to the scheduler covers.
     unknown_ranges: usize,
 }
 
-/// `tinykv status`.
+/// Runs `tinykv status`.
 pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
     let status = block_on(async { gather(global, &connect(global).await?).await })?;
     let text = match global.output {
@@ -119,29 +135,30 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
     io::stdout().lock().write_all(text.as_bytes())?;
     match status.healthy {
         true => Ok(()),
-        // What is wrong was the output.
+        // The problems have already been printed, so only set the exit code.
         false => Err(CliError::silent(Exit::Unhealthy)),
     }
 }
 
-/// Looks at a cluster.
+/// Gathers facts about the cluster and evaluates its health.
 pub(super) async fn gather(global: &Global, client: &Client) -> Result<Status, CliError> {
     Ok(Status::new(&Facts::ask(global, client).await?))
 }
 
 impl Status {
-    /// The screen.
+    /// Formats the status as a summary line, the store table, the GC barriers, and any problems and
+    /// notes.
     pub(super) fn to_text(&self, style: Style) -> String {
         let health = match (self.problems.len(), self.regions.unavailable) {
             (0, _) => style.good("healthy"),
             (problems, 0) => {
                 let problems = count(problems, "problem");
-                style.warning(&format!("every key can be read and written · {problems}"))
+                style.warning(&format!("all keys available · {problems}"))
             }
             (problems, unavailable) => {
                 let (regions, problems) =
                     (count(unavailable, "region"), count(problems, "problem"));
-                style.error(&format!("the keys of {regions} can't be read or written"))
+                style.error(&format!("{regions} unavailable"))
                     + " · "
                     + &problems
             }
@@ -166,18 +183,18 @@ impl Status {
         out
     }
 
-    /// What is not as it should be.
+    /// Returns the problems that make the cluster unhealthy.
     pub(super) fn problems(&self) -> &[String] {
         &self.problems
     }
 
-    /// The stores alone, for `tinykv stores`.
+    /// Formats only the store list, for `tinykv stores`.
     pub(super) fn stores_as(&self, format: Format) -> String {
         match format {
             Format::Table => self.stores_table(),
             Format::Plain => self.to_plain(),
             Format::Json => {
-                let line = |store| serde_json::to_string(store).expect("it is valid JSON") + "\n";
+                let line = |store| serde_json::to_string(store).expect("store should serialize to JSON") + "\n";
                 self.stores.iter().map(line).collect()
             }
         }
@@ -205,7 +222,8 @@ impl Status {
                 store.regions.to_string(),
                 store.leaders.to_string(),
                 match store.capacity {
-                    // It has not told this scheduler yet.
+                    // The store has not reported its disk usage to the current scheduler leader
+                    // yet.
                     0 => String::new(),
                     all => format!("{} / {}", output::bytes(store.used), output::bytes(all)),
                 },
@@ -223,7 +241,7 @@ impl Status {
         table(&columns, self.stores.iter().map(row))
     }
 
-    /// One line a store, columns as in the table, sizes in bytes.
+    /// Formats one tab-separated line per store, with sizes in bytes.
     fn to_plain(&self) -> String {
         let line = |s: &Store| {
             format!(
@@ -234,9 +252,9 @@ impl Status {
         self.stores.iter().map(line).collect()
     }
 
-    /// One object.
+    /// Formats the status as a single-line JSON object.
     pub(super) fn to_json(&self) -> String {
-        let json = serde_json::to_string(self).expect("names and numbers are valid JSON");
+        let json = serde_json::to_string(self).expect("status should serialize to JSON");
         format!("{json}\n")
     }
 }
@@ -338,8 +356,8 @@ mod tests {
         assert_eq!(
             status.problems,
             [
-                "scheduler 5 does not answer: Connection refused",
-                "the scheduler gives no timestamps yet: transactions wait"
+                "scheduler 5 is unreachable: Connection refused",
+                "the scheduler is not allocating timestamps yet, so transactions are blocked"
             ]
         );
         assert!(!status.healthy && status.regions.unavailable == 0);
@@ -389,7 +407,7 @@ mod tests {
             let mut facts = facts(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
             facts.open = open.iter().map(|port| (*port).to_owned()).collect();
             let status = Status::new(&facts);
-            assert!(status.healthy, "a choice is no failure");
+            assert!(status.healthy, "plaintext ports should not make the cluster unhealthy");
             status.notes.join("\n")
         };
         assert_eq!(notes(&[]), "");
@@ -439,7 +457,7 @@ mod tests {
         ! 1 region without a leader
         ! 2 regions with fewer than 3 living replicas
         ");
-        // Half a minute later it is certain.
+        // Thirty seconds later, the heartbeats are overdue too, so the stores count as lost.
         let later = self::status(vec![store(1, 3), store(2, 35), store(3, 35)], &regions);
         insta::assert_snapshot!(later.problems.join("\n"), @r"
         store 2: no heartbeat for 35.0 s
@@ -456,7 +474,7 @@ mod tests {
         let status = status(vec![store(1, 3), store(2, 5), store(3, 50)], &regions);
         assert_eq!((status.healthy, status.regions.unavailable), (false, 0));
         assert!(
-            status.to_text(Style::Plain).contains("every key can be read and written · 2 problems")
+            status.to_text(Style::Plain).contains("all keys available · 2 problems")
         );
     }
 
@@ -465,13 +483,13 @@ mod tests {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].0.state = StoreState::Offline;
         let regions = [region(1, Some(1), &[])];
-        let obstacles = vec![(StoreId(3), "store 3 can't leave".to_owned())];
+        let obstacles = vec![(StoreId(3), "store 3 cannot be removed".to_owned())];
         let stuck = Status::new(&Facts { obstacles, ..facts(stores.clone(), &regions) });
-        assert_eq!(stuck.problems, ["store 3 can't leave"]);
+        assert_eq!(stuck.problems, ["store 3 cannot be removed"]);
         stores.push(store(4, 0));
         let on_its_way = status(stores, &regions);
         assert_eq!(on_its_way.problems, [""; 0]);
-        assert_eq!(on_its_way.notes, ["store 3 is leaving: 1 region to go"]);
+        assert_eq!(on_its_way.notes, ["store 3 is being decommissioned: 1 region left to move"]);
     }
 
     #[test]
@@ -500,11 +518,11 @@ mod tests {
         let regions = [region(1, Some(1), &[])];
         let mut stores = vec![on_one(1), on_one(2), on_one(3)];
         let alone = status(stores.clone(), &regions);
-        assert!(alone.healthy && alone.notes.is_empty(), "there is one machine");
+        assert!(alone.healthy && alone.notes.is_empty(), "a single-machine cluster should get no warning");
         stores[2] = store(3, 0);
         let two = status(stores.clone(), &regions);
-        assert!(two.healthy, "it is as good as it can be");
-        assert_eq!(two.notes, ["without the machine 10.0.0.1 1 region would stand still"]);
+        assert!(two.healthy, "two machines allow no better placement, so the cluster should be healthy");
+        assert_eq!(two.notes, ["1 region would lose quorum if machine 10.0.0.1 failed"]);
         stores.push(store(4, 0));
         let enough = status(stores, &regions);
         assert!(!enough.healthy && enough.problems == two.notes);
@@ -541,9 +559,9 @@ mod tests {
     fn a_lost_only_replica_leads_to_recovery_and_not_to_another_store() {
         let mut only = region(1, Some(1), &[]);
         only.region.peers.truncate(1);
-        let advice = "only if that can never be: tinykv recover regions --without-store 1";
+        let advice = "only if that is impossible, run tinykv recover regions --without-store 1";
 
-        // A new store has the address of store 1, whose last heartbeat is still recent.
+        // A new store has taken over the address of store 1, whose last heartbeat is still recent.
         let mut stores = vec![store(1, 1), store(2, 0)];
         stores[0].0.state = StoreState::Offline;
         stores[1].0.address = stores[0].0.address.clone();

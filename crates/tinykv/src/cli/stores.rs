@@ -1,4 +1,4 @@
-//! `tinykv stores`: the stores of a cluster, and their way out of it.
+//! `tinykv stores`: lists and decommissions stores.
 
 use std::io::{self, Write as _};
 
@@ -12,11 +12,12 @@ use super::{
     status,
 };
 
-/// Arguments of `tinykv stores`.
+/// Arguments for `tinykv stores`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
-    tinykv stores             all stores, as in `tinykv status`\n  \
-    tinykv stores remove 3    its replicas move to others; then it is gone for good")]
+    tinykv stores             list all stores, as in `tinykv status`\n  \
+    tinykv stores remove 3    decommission store 3\n\n\
+    A store is in the state \"leaving\" (PD's Offline) while it is being decommissioned, and in the state \"gone\" (PD's Tombstone) afterwards. See `tinykv status --help` for the other states.")]
 pub(super) struct StoresArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -24,20 +25,20 @@ pub(super) struct StoresArgs {
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 enum Action {
-    /// Send a store away: its replicas move to others, and then it is gone for good.
+    /// Decommission a store: move its replicas to other stores, then remove it permanently.
     Remove {
-        /// Its id.
+        /// ID of the store to decommission.
         store: u64,
-        /// Also if its replicas have no room on the others yet.
+        /// Start the decommission even if the remaining stores cannot take over the replicas yet.
         #[arg(long)]
         force: bool,
     },
-    /// Take back that a store was sent away, while it is not gone.
+    /// Cancel the decommission of a store. This is possible only until the decommission completes.
     Restore {
-        /// Its id.
+        /// ID of the store to return to service.
         store: u64,
     },
-    /// Forget the stores that are gone for good.
+    /// Delete the records of all decommissioned (tombstone) stores.
     Forget,
 }
 
@@ -51,20 +52,20 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
         }
         Some(Action::Remove { store, force }) => {
             let path = format!("store/{store}{}", if force { "?force=true" } else { "" });
-            let said = format!("store {store} is leaving: `tinykv status` says how far it is\n");
+            let said = format!("decommissioning store {store}; run `tinykv status` to follow the progress\n");
             (Method::Delete, path, said)
         }
         Some(Action::Restore { store }) => {
             let path = format!("store/{store}/state?state=Up");
-            (Method::Post(json!({})), path, format!("store {store} stays\n"))
+            (Method::Post(json!({})), path, format!("store {store} is in service\n"))
         }
         Some(Action::Forget) => {
             let path = "stores/remove-tombstone".to_owned();
-            (Method::Delete, path, "stores that were gone are forgotten\n".to_owned())
+            (Method::Delete, path, "deleted the records of decommissioned stores\n".to_owned())
         }
     };
     block_on(pd::ask(global, method, &path))
-        .map_err(|error| error.listed_by("`tinykv stores` lists the stores with their ids"))?;
+        .map_err(|error| error.listed_by("run `tinykv stores` to list the stores and their IDs"))?;
     if !global.quiet {
         io::stderr().lock().write_all(said.as_bytes())?;
     }

@@ -1,4 +1,5 @@
-//! The data commands in transactions: inside one that was begun, or each in one of its own.
+//! Executes data commands with the transactional API, either in an open transaction or with
+//! autocommit.
 
 use std::io::Write;
 
@@ -10,10 +11,12 @@ use super::{
     data::{self, Op, Source},
 };
 
-/// Performs a data command in a transaction and prints its result. Returns how many pairs that was.
+/// Executes a data command in `txn` and prints its result. Returns the number of keys read or
+/// written. A range deletion deletes at most one scan page of keys.
 ///
 /// # Errors
-/// As of the transaction; the commands that are transactions of their own.
+/// Returns the transaction's errors, and `Unsupported` for compare-and-swap and TTL commands, which
+/// work only on raw keys.
 pub(super) async fn perform(
     op: &Op,
     txn: &mut Transaction,
@@ -47,16 +50,16 @@ pub(super) async fn perform(
             data::scan_pages(source, range, limit, direction, keys_only, format, out).await
         }
         Op::Put { ttl: Some(_), .. } | Op::Ttl { .. } => {
-            Err(raw_only("transactional keys have no time to live"))
+            Err(raw_only("transactional keys do not support a TTL"))
         }
-        Op::Cas { .. } => Err(raw_only("cas is for raw keys; a transaction gets and puts")),
+        Op::Cas { .. } => Err(raw_only("cas requires raw keys; in a transaction, use get and put instead")),
     }
 }
 
-/// Performs a data command in a transaction of its own.
+/// Executes a data command in a new transaction and commits it.
 ///
 /// # Errors
-/// As [`perform`], and of the commit.
+/// Returns the errors of [`perform`] and of the commit.
 pub(super) async fn perform_alone(
     op: &Op,
     txns: &TxnClient,
@@ -69,14 +72,15 @@ pub(super) async fn perform_alone(
         let pairs = perform(op, &mut txn, format, out).await?;
         commit(txn, txns).await?;
         all += pairs;
-        // A transaction has a bound: more keys than that go in several.
+        // Transaction size is limited, so delete a large range with one transaction per page.
         if !matches!(op, Op::DeleteRange { .. }) || pairs < limits::CLIENT_SCAN_PAGE {
             return Ok(all);
         }
     }
 }
 
-/// Commits, and leaves no lock to whoever comes next.
+/// Commits `txn` and waits for its background work, so that no locks are left for other clients to
+/// resolve.
 pub(super) async fn commit(
     txn: Transaction,
     txns: &TxnClient,
@@ -88,6 +92,6 @@ pub(super) async fn commit(
 
 fn raw_only(message: &str) -> CliError {
     CliError::new(Code::Unsupported, message)
-        .with_cause("The command works on raw keys only.")
-        .with_remedy("--raw, or in the shell \\raw, if this cluster holds raw data")
+        .with_cause("This command works only on raw keys.")
+        .with_remedy("if this cluster holds raw data, pass --raw, or type \\raw in the shell")
 }

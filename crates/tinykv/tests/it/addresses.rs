@@ -1,4 +1,4 @@
-//! IPv6 literals, host names and changed addresses, in the flags and the output of real processes.
+//! Tests IPv6 literals, host names and address changes in the flags and output of real processes.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{path::Path, thread};
@@ -13,21 +13,22 @@ use crate::{
 const STORE: &str = env!("CARGO_BIN_EXE_tinykv-server");
 const SCHEDULER: &str = env!("CARGO_BIN_EXE_tinyscheduler-server");
 
-/// Starts a program in its own directory below `root`.
+/// Starts `program` in the subdirectory `name` of `root`. Returns the process and the contents of
+/// its ready file.
 pub(crate) fn start(program: &str, root: &Path, name: &str, args: &str) -> (Running, Value) {
     let dir = root.join(name);
     std::fs::create_dir_all(&dir).unwrap();
     Running::start(program, &dir, &Vec::from_iter(args.split_whitespace()))
 }
 
-/// Runs a command that must succeed, and returns its output.
+/// Runs a `tinykv` command, asserts that it succeeds, and returns its stdout.
 pub(crate) fn run(root: &Path, args: &str) -> String {
     let (code, stdout, stderr) = output(TINYKV, root, &Vec::from_iter(args.split_whitespace()));
     assert_eq!(code, 0, "{args}: {stdout}{stderr}");
     stdout
 }
 
-/// Issues a node certificate for `hosts`, and returns the flags that use it.
+/// Creates a CA and a node certificate for `hosts`, and returns the TLS flags that use them.
 pub(crate) fn certificates(root: &Path, hosts: &[String]) -> String {
     run(root, "cert ca --dir tls");
     run(
@@ -38,7 +39,8 @@ pub(crate) fn certificates(root: &Path, hosts: &[String]) -> String {
     format!("--ca {0}/ca.pem --cert {0}/node.pem --key {0}/node-key.pem", dir.display())
 }
 
-/// Runs two schedulers and a store on `host`, with TLS, and checks that the cluster knows them under that host.
+/// Runs two scheduler members and a store on `host` with TLS, and checks that the cluster reports
+/// them under that host.
 fn cluster_on(host: &str) {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();

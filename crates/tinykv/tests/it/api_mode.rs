@@ -1,4 +1,4 @@
-//! Processes that learn the API mode from their cluster, with roles that are limited to a key prefix.
+//! Tests prefix-restricted roles on nodes that adopt the API mode from their cluster.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use client::{CertificateFiles, Client, Options, Security};

@@ -1,4 +1,4 @@
-//! Backups of clusters that work, and clusters made from them.
+//! Tests for backing up live clusters and restoring the backups into new ones.
 #![cfg(feature = "cli")]
 
 use std::{
@@ -26,7 +26,7 @@ use runtime::fs::FileLock;
 use tinykv::{ApiMode, Cf, Cluster};
 use types::{Bytes, Code, KeyRange};
 
-/// A cluster whose regions split after a few keys.
+/// Starts a cluster whose regions split after a few keys.
 pub(crate) async fn cluster(api: ApiMode) -> (Cluster, Client) {
     let builder = Cluster::builder().api(api).configure(|config| {
         config.raftstore.split_region_check_tick_interval = Duration::from_millis(100);
@@ -92,14 +92,14 @@ async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
     put_all(&client, &opening).await;
     until_split(&client).await;
 
-    // This one begins before the backup, and ends after it.
+    // This transaction starts before the first backup and commits just before the last one.
     let mut across = client.txn().begin_pessimistic().await.unwrap();
     across.put("across/1", "1").await.unwrap();
     across.put("zz/across/2", "2").await.unwrap();
     let movers = (0..4).map(|mover| {
         let txns = client.txn();
         tokio::spawn(async move {
-            // Each has accounts of its own, in different regions.
+            // Each task transfers between its own accounts, which are in different regions.
             for round in 0usize.. {
                 let (from, to) = (mover + 4 * (round % 5), mover + 20 + 4 * (round % 5));
                 let mut txn = txns.begin().await.unwrap();
@@ -141,7 +141,7 @@ async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
         different.push(pairs);
     }
     different.dedup();
-    assert!(1 < different.len(), "money was moved meanwhile");
+    assert!(1 < different.len(), "the backups should differ, because transfers ran concurrently");
 }
 
 #[tokio::test]
@@ -179,7 +179,7 @@ async fn raw_data_of_a_region_are_of_one_moment() {
     let cluster = Cluster::builder().start().await.unwrap();
     let client = cluster.client().await.unwrap();
     let raw = client.raw();
-    // Enough between the two for several parts of an answer.
+    // Write enough data between the keys `a` and `z` that the scan response spans several messages.
     for number in 0..40 {
         raw.put(format!("m/{number:02}"), vec![number; 100_000]).await.unwrap();
     }
@@ -194,7 +194,7 @@ async fn raw_data_of_a_region_are_of_one_moment() {
     let repository = folder(dir.path());
     let mut seen = Vec::new();
     for _ in 0..5 {
-        // Some time passes between the parts.
+        // Throttle the backup, so that concurrent writes happen between the messages.
         let options = BackupOptions { bytes_per_second: Some(20 << 20) };
         let done = back_up(&client, &repository, &options, &Progress::default()).await.unwrap();
         assert_eq!(done.pairs, 42);
@@ -210,13 +210,14 @@ async fn raw_data_of_a_region_are_of_one_moment() {
     }
     writer.abort();
     seen.dedup();
-    assert!(1 < seen.len(), "it was written meanwhile");
+    assert!(1 < seen.len(), "the backups should differ, because writes ran concurrently");
 }
 
-/// A directory that calls a hook before each read and each write. An error from the hook fails the operation.
+/// Directory storage that calls a hook before each read and write. An error from the hook fails the
+/// operation.
 pub(crate) struct Hooked<F>(pub(crate) Folder, pub(crate) F);
 
-/// The operation that a hook precedes.
+/// The storage operation that a hook is called for.
 #[derive(Clone, Copy)]
 pub(crate) enum Access<'a> {
     Read(&'a str),
@@ -263,7 +264,8 @@ impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F>
     }
 }
 
-/// A repository whose writes fail after the first `writes`, as if the process were killed there.
+/// Returns a repository whose writes fail after the first `writes`, as if the process had been
+/// killed at that point.
 fn mortal(dir: &Path, writes: usize) -> Repository {
     let done = AtomicUsize::new(0);
     Repository::new(Arc::new(Hooked(Folder::new(dir), move |access: Access<'_>| match access {
@@ -284,19 +286,19 @@ async fn a_backup_that_was_cut_short_anywhere_is_none_until_it_is_gone_on_with()
     let repository = folder(dir.path());
     let mut cuts = 0;
     let done = loop {
-        // One write more than the run before.
+        // Allow one more write than in the previous attempt.
         match make(&client, &mortal(dir.path(), cuts)).await {
             Ok(done) => break done,
             Err(error) => assert_eq!(error.code(), Code::BackupStorage),
         }
         cuts += 1;
         if let Ok(name) = repository.find(None).await {
-            // All that is missing is tidying up.
+            // The backup is complete, and only the cleanup was interrupted.
             let verified = verify(&repository, &[name], &Progress::default()).await.unwrap();
             assert_eq!(verified.damaged, []);
             break make(&client, &repository).await.unwrap();
         }
-        // What is written from now on is after its moment.
+        // This write comes after the backup's timestamp, so the resumed backup must not include it.
         put_all(&client, &numbered(1, &format!("later {cuts}"))).await;
     };
     assert!(2 < cuts);
@@ -335,7 +337,8 @@ async fn only_what_is_new_is_stored_and_only_what_nobody_needs_is_removed() {
     assert_eq!((left.damaged, left.pieces), (vec![], second.pieces));
 }
 
-/// What a new cluster has after a restore of each backup is what this one had at its moment.
+/// Restores each backup into a new cluster, and asserts that the result equals the source cluster's
+/// snapshot at the backup timestamp.
 async fn assert_restorable(client: &Client, repository: &Repository) {
     for name in repository.names().await.unwrap() {
         let manifest = repository.manifest(&name).await.unwrap();
@@ -347,7 +350,7 @@ async fn assert_restorable(client: &Client, repository: &Repository) {
     }
 }
 
-/// How long a server may take for an answer.
+/// The timeout for direct RPCs.
 const LIMIT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
@@ -366,7 +369,7 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
     let (first, all_bytes) = backup().await;
     assert_eq!(first.extent, Extent::All);
 
-    // The regions are other ones by the next time.
+    // Add enough keys to change the region boundaries before the next backup.
     let new = |number: usize| (format!("key/{:04}/new", 3 * number), "new".to_owned());
     put_all(&client, &(0..30).map(new).collect::<Vec<_>>()).await;
     let mut txn = client.txn().begin().await.unwrap();
@@ -386,12 +389,14 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
         if third.new_pieces == 0 {
             break third;
         }
-        // Regions were still being cut, and pieces with them.
+        // Regions were still splitting, which changes the chunk boundaries. Retry until they are
+        // stable.
         before = third.name;
     };
     assert_restorable(&client, &repository).await;
 
-    // What has been destroyed is in no version.
+    // `UnsafeDestroyRange` leaves no MVCC delete markers, but the incremental backup must still
+    // notice the missing keys.
     put_all(&client, &numbered(1, "once more")).await;
     let destroyed = KeyRange::new("key/0050", "key/0060");
     let left = all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
@@ -407,7 +412,8 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
     assert_eq!(pruned.left, 1);
     assert_restorable(&client, &repository).await;
 
-    // Somebody takes the hold away, and garbage collection passes the backup.
+    // Remove the backup's service safe point, and advance GC past the backup. The next backup must
+    // then read all data.
     put_all(&client, &numbered(1, "changed after it")).await;
     let service = format!("tinykv-backup-{}", fourth.name);
     client.txn().release_versions(&service).await.unwrap();
@@ -424,7 +430,7 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
 #[tokio::test]
 async fn damage_is_found_and_never_restored() {
     let (_cluster, client) = cluster(ApiMode::V1).await;
-    // One region, and so one piece.
+    // Eight keys fit in one region, so the backup has a single chunk.
     put_all(&client, &numbered(8, "first")).await;
     let dir = tempfile::tempdir().unwrap();
     let repository = folder(dir.path());
@@ -449,7 +455,7 @@ async fn damage_is_found_and_never_restored() {
         assert_eq!(error.unwrap_err().code(), Code::BackupDamaged);
         assert_eq!(all(&restored).await, []);
         let again = make(&client, &repository).await.unwrap();
-        assert_eq!(again.new_pieces, 1, "the cluster still has the data");
+        assert_eq!(again.new_pieces, 1, "the next backup should rewrite the missing chunk");
         assert_eq!(std::fs::read(&file).unwrap(), whole);
     }
     bring_back(&restored, &repository, RestoreOptions::default()).await.unwrap();
@@ -473,7 +479,7 @@ async fn a_damaged_backup_does_not_hide_the_others_and_can_be_removed() {
     assert_eq!((code, listed), (Some(1), format!("{whole}\n")), "{said}");
     assert!(said.contains("TK8002") && said.contains(&lost), "{said}");
     let prune = ["backup", "prune", at, "--keep", "1d"];
-    assert!(run(&cluster, &prune, b"").2.contains("TK8002"), "nobody knows what it needs");
+    assert!(run(&cluster, &prune, b"").2.contains("TK8002"), "prune should fail, because the corrupt backup's chunks are unknown");
     run(&cluster, &["backup", "verify", at, "--remove-damaged"], b"");
     assert!(tinykv(&cluster, &prune).ends_with("1 backup left\n"));
     assert_eq!(tinykv(&cluster, &["backup", "list", at, "-o", "plain"]), format!("{whole}\n"));
@@ -530,17 +536,17 @@ async fn other_data_are_left_alone_unless_they_are_to_be_overwritten() {
     assert_eq!(all(&client).await, before);
 }
 
-/// What a command prints that must succeed.
+/// Runs a `tinykv` command, asserts that it succeeds, and returns its stdout.
 pub(crate) fn tinykv(cluster: &Cluster, args: &[&str]) -> String {
     let (code, out, said) = run(cluster, args, b"");
     assert_eq!(code, Some(0), "{args:?}: {said}");
     out
 }
 
-/// Exit code, standard output and standard error of a command that reads `input`.
+/// Runs a `tinykv` command with `input` on stdin. Returns its exit code, stdout and stderr.
 pub(crate) fn run(cluster: &Cluster, args: &[&str], input: &[u8]) -> (Option<i32>, String, String) {
     let mut child = command(cluster, args).stdin(Stdio::piped()).spawn().unwrap();
-    // A command that reads nothing may be gone already.
+    // Ignore write errors, because a command that does not read stdin may have exited already.
     let _ = child.stdin.take().unwrap().write_all(input);
     let output = child.wait_with_output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -563,13 +569,13 @@ async fn a_killed_process_is_gone_on_with_by_the_same_command() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("new/backups");
     let path = place.to_str().unwrap();
-    // So slow that it is never done: a page, and then hours.
+    // At one byte per second, the backup reads its first page and then stalls for hours.
     let mut slow = command(&from, &["backup", path, "--rate", "1"]).spawn().unwrap();
     let notes = || -> Vec<PathBuf> {
         let files = std::fs::read_dir(place.join("unfinished")).into_iter().flatten();
         files.map(|file| file.unwrap().path()).collect()
     };
-    // A note counts once it has its name: until then a kill takes it away.
+    // Ignore temporary files. A checkpoint survives the kill only once it has been renamed.
     while notes().iter().filter(|note| note.extension().is_some_and(|end| end != "tmp")).count() < 2
     {
         assert_eq!(slow.try_wait().unwrap(), None);

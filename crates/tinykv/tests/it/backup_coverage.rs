@@ -1,7 +1,8 @@
-//! A restored backup equals its source, for random clusters.
+//! Randomized test that a restored backup equals its source cluster.
 //!
-//! The test knows nothing about the key ranges that a backup reads. It offers the stores keys with arbitrary first bytes, in
-//! every API version, and it reads each region in the same way. Whatever a store accepts must survive a restore.
+//! The test makes no assumptions about which key ranges a backup reads. It writes keys with
+//! arbitrary first bytes in every API version, and it scans each region in the same exhaustive way.
+//! Every key that a store accepts must survive a restore.
 #![cfg(feature = "cli")]
 
 use std::{collections::BTreeMap, time::Duration};
@@ -27,15 +28,16 @@ const FAMILIES: [&str; 3] = ["default", "lock", "write"];
 const TXN: &str = "txn";
 const HOUR: u64 = 3600;
 
-/// Values and their TTLs in hours, by column family (or [`TXN`]) and key.
+/// Maps a column family (or [`TXN`]) and a key to the value and its TTL in hours.
 type Contents = BTreeMap<(&'static str, Bytes), (Bytes, u64)>;
 
-/// A cluster of one store, addressed with plain RPCs.
+/// A single-store cluster that the test accesses through direct RPCs, bypassing the client's key
+/// handling.
 struct Site {
     cluster: Cluster,
     client: Client,
     store: TikvClient<Channel>,
-    /// Whether region bounds are in memcomparable encoding.
+    /// Whether region boundaries use the memcomparable encoding.
     is_encoded: bool,
 }
 
@@ -84,7 +86,7 @@ impl Site {
         false
     }
 
-    /// A key in the form that region bounds have.
+    /// Encodes `key` in the same way as this cluster's region boundaries.
     fn bound(&self, key: &Bytes) -> Bytes {
         if self.is_encoded { key::encode(key) } else { key.clone() }
     }
@@ -102,7 +104,8 @@ impl Site {
         }
     }
 
-    /// Reads every region, one first byte at a time. `None` after a region error, as during a split.
+    /// Scans every region, with one scan per possible first key byte. Returns `None` after a region
+    /// error, e.g. during a split.
     async fn read_regions(&mut self) -> Option<Contents> {
         let mut found = Contents::new();
         for region in self.regions().await {
@@ -116,7 +119,8 @@ impl Site {
                 let range = KeyRange::new(vec![first], key::prefix_end(&[first])).intersect(&keys);
                 for version in VERSIONS.into_iter().filter(|_| !range.is_empty()) {
                     let context = context(&region, version);
-                    // A v1 cluster holds one kind of data, but does not reject reads of the other.
+                    // An API v1 cluster holds either raw or transactional data, but does not reject
+                    // reads of the other kind.
                     let may_be_raw = !self.is_encoded || version == ApiVersion::V2;
                     if may_be_raw && self.read_raw(&context, &range, &mut found).await? {
                         break;
@@ -130,7 +134,8 @@ impl Site {
         Some(found)
     }
 
-    /// Returns whether the store holds raw data in this range.
+    /// Adds the raw pairs in `range` to `found`. Returns whether the store accepts raw scans of
+    /// this range, or `None` after a region error.
     async fn read_raw(
         &mut self,
         context: &Option<pb::Context>,
@@ -198,7 +203,8 @@ fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
     from[rng.u64() as usize % from.len()]
 }
 
-/// Keyspace ids. Some get a name, and the others hold keys without being registered.
+/// The keyspace IDs to use. Some are registered with a name, and the others hold keys without being
+/// registered.
 const IDS: [u32; 6] = [0, 1, 2, 255, 0x01_0000, 0xff_ffff];
 
 fn random_key(rng: &mut Rng) -> Bytes {
@@ -246,19 +252,19 @@ async fn round_trip(seed: u64) {
         if source.put(family, &key, &value, hours).await {
             written.insert((family, key), (value, hours));
         }
-        // With odd seeds, the restored backup is an incremental one.
+        // With an odd seed, take an early backup, so that the restored backup is incremental.
         if number == 150 && seed % 2 == 1 {
             tinykv(&source.cluster, &["backup", dir]);
         }
     }
     source.split_at(&(0..rng.u64() % 6).map(|_| random_key(rng)).collect::<Vec<_>>()).await;
     assert!(30 < written.len(), "seed {seed}: the store accepted only {} keys", written.len());
-    assert_eq!(source.contents().await, written, "seed {seed}: the source");
+    assert_eq!(source.contents().await, written, "seed {seed}: source contents differ from the written keys");
 
     tinykv(&source.cluster, &["backup", dir]);
     let mut restored = Site::start(api, is_encoded).await;
     tinykv(&restored.cluster, &["restore", dir]);
-    assert_eq!(restored.contents().await, written, "seed {seed}: the restored cluster");
+    assert_eq!(restored.contents().await, written, "seed {seed}: restored contents differ from the written keys");
     let keyspaces = source.client.keyspaces().await.unwrap();
     assert_eq!(restored.client.keyspaces().await.unwrap(), keyspaces, "seed {seed}");
 }

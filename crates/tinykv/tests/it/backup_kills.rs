@@ -1,6 +1,7 @@
-//! Backups and restores as commands, while money is moved: kill -9 at random times, of the command and of a store.
+//! Runs the backup and restore commands under a bank transfer workload, and sends SIGKILL to the
+//! command or to a store at random times.
 //!
-//! `BACKUP_KILLS=100` makes more of them than a usual run has.
+//! Set `BACKUP_KILLS=100` to run more kills than the default of 10.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{
@@ -25,17 +26,18 @@ const ACCOUNTS: usize = 40;
 const MONEY: i64 = 100;
 const MOVERS: usize = 4;
 
-/// What a machine with much to do may need for a start.
+/// The startup timeout, which allows for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Every few keys are a region.
+/// Settings that split regions after a few keys.
 const SETTINGS: [&str; 3] = [
     "coprocessor.region-max-keys=10",
     "coprocessor.region-split-keys=7",
     "raftstore.split-region-check-tick-interval=100ms",
 ];
 
-/// A scheduler, and stores that come back where they were.
+/// A cluster of real processes: one scheduler, and stores that restart with the same address and
+/// data directory.
 struct Site {
     folder: PathBuf,
     first_host: usize,
@@ -58,7 +60,7 @@ impl Site {
         site
     }
 
-    /// Starts the scheduler, number 0, or a store.
+    /// Starts the scheduler if `nth` is 0, and store number `nth` otherwise.
     async fn run(folder: &Path, first_host: usize, nth: usize, stores: usize) -> Process {
         let [scheduler, own] = [first_host, first_host + nth].map(own_host);
         let folder = folder.join(nth.to_string());
@@ -82,7 +84,7 @@ impl Site {
         process
     }
 
-    /// kill -9 of a store, which then comes back.
+    /// Kills a store with SIGKILL and restarts it.
     async fn kill_store(&mut self, at: usize) {
         self.stores.remove(at).kill().unwrap();
         let store = Site::run(&self.folder, self.first_host, 1 + at, 1 + self.stores.len()).await;
@@ -104,10 +106,11 @@ impl Site {
     }
 }
 
-/// Who kills, and when.
+/// Kills commands and stores at random times, and counts the kills.
 struct Killer {
     rng: Rng,
-    /// Kills come so long after the begin of a command at the latest. It follows from how long commands take.
+    /// The maximum delay between the start of a command and the kill. It adapts to how long the
+    /// commands take.
     span: Duration,
     of_commands: usize,
     of_stores: usize,
@@ -118,7 +121,8 @@ impl Killer {
         self.of_commands + self.of_stores
     }
 
-    /// Runs a command on `site` to its end, with a kill on the way if it comes in time.
+    /// Runs a command against `cluster`. If it is still running after a random delay, kills either
+    /// the command or a store.
     async fn disturb(&mut self, site: &mut Site, args: &[&str]) {
         let mut child = site.tinykv(args).spawn().unwrap();
         let span = u64::try_from(self.span.as_micros()).unwrap();
@@ -127,7 +131,8 @@ impl Killer {
             self.span = self.span * 3 / 4;
         } else {
             self.span = self.span * 4 / 3;
-            // Two of each: backups and restores take turns.
+            // Switch the target every two kills. Backups and restores alternate, so both see each
+            // kind of kill.
             if self.kills() % 4 < 2 {
                 child.kill().unwrap();
                 self.of_commands += usize::from(child.wait().unwrap().code().is_none());
@@ -154,19 +159,20 @@ fn amount(value: &Bytes) -> i64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
-/// Moves money between accounts in different regions, for ever.
+/// Transfers money between accounts in different regions, until the task is aborted.
 async fn move_money(txns: TxnClient, mover: usize) {
     for round in 0usize.. {
         let (from, to) = (mover + MOVERS * (round % 5), mover + 20 + MOVERS * (round % 5));
         let moved = async {
             let mut txn = txns.begin().await?;
             for (number, change) in [(from, -1), (to, 1)] {
-                let has = txn.get(account(number)).await?.expect("no account is closed");
+                let has = txn.get(account(number)).await?.expect("account should exist");
                 txn.put(account(number), (amount(&has) + change).to_string()).await?;
             }
             txn.commit().await
         };
-        // While a store is away some fail, and nobody knows of some whether they did.
+        // Ignore errors. While a store is down, some transfers fail and others have an undetermined
+        // outcome.
         let _: Result<_, client::Error> = moved.await;
     }
 }
@@ -200,13 +206,14 @@ async fn whoever_is_killed_a_backup_is_of_one_moment_and_comes_back_whole() {
     let mut moments = Vec::new();
     while killer.kills() < kills {
         killer.disturb(&mut from, &backup).await;
-        // Those that are there are whole, whatever was cut short.
+        // Every listed backup must be intact, regardless of what was interrupted.
         let names = repository.names().await.unwrap();
         let verified = verify(&repository, &names, &Progress::default()).await.unwrap();
         assert_eq!(verified.damaged, []);
         assert_done(&backup, &from.tinykv(&backup).output().unwrap());
 
-        // Everything has to be written.
+        // Delete all accounts and add an extra key, so that the restore has to write every key and
+        // delete one.
         let mut gone = restored.txn().begin().await.unwrap();
         for number in 0..ACCOUNTS {
             gone.delete(account(number)).await.unwrap();
@@ -225,8 +232,8 @@ async fn whoever_is_killed_a_backup_is_of_one_moment_and_comes_back_whole() {
         moments.push(pairs);
     }
     movers.iter().for_each(|mover| mover.abort());
-    println!("{} kills of commands, {} of stores", killer.of_commands, killer.of_stores);
+    println!("killed {} commands and {} stores", killer.of_commands, killer.of_stores);
     let count = moments.len();
     moments.dedup();
-    assert_eq!(moments.len(), count, "money was moved all the time");
+    assert_eq!(moments.len(), count, "consecutive backups should differ, because transfers ran throughout");
 }

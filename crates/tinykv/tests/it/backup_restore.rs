@@ -1,4 +1,5 @@
-//! Choosing what to restore and what to keep: keyspaces, missing keys, several clusters, and concurrent prunes.
+//! Tests for restore and prune options: keyspaces, missing keys, backups of several clusters, and
+//! concurrent prunes.
 #![cfg(feature = "cli")]
 
 use std::{
@@ -21,7 +22,7 @@ fn scan(cluster: &Cluster, options: &[&str]) -> String {
     tinykv(cluster, &[&["scan", "-o", "plain"], options].concat())
 }
 
-/// The standard error of a command that must fail.
+/// Runs a `tinykv` command, asserts that it fails, and returns its stderr.
 fn failure(cluster: &Cluster, args: &[&str]) -> String {
     let (code, _, stderr) = run(cluster, args, b"");
     assert_ne!(code, Some(0), "{args:?}");
@@ -41,7 +42,7 @@ async fn keyspaces_are_restored_by_name() {
     assert_eq!(scan(&source, &[]), "");
     tinykv(&source, &["backup", dir]);
 
-    // The target has given both ids to other names.
+    // In the target cluster, both keyspace IDs belong to different names.
     let target = Cluster::builder().api(ApiMode::V2).schedulers(3).start().await.unwrap();
     let client = target.client().await.unwrap();
     for (id, name) in [(1, "shop"), (2, "other")] {
@@ -142,7 +143,7 @@ async fn a_prune_keeps_a_backup_that_is_being_read() {
         put_all(&client, &numbered(5, value)).await;
         tinykv(&source, &["backup", &path]);
     }
-    // Another process prunes just before each piece is read.
+    // Run a prune in another process just before each chunk is read.
     let prunes = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&prunes);
     let hook = move |access: Access<'_>| {
@@ -165,7 +166,7 @@ async fn a_prune_keeps_a_backup_that_is_being_read() {
     assert_eq!(prune(&repository, Duration::ZERO, &[]).await.unwrap().backups, old);
 }
 
-/// The number of requests of one kind that the first store has served.
+/// Returns the number of gRPC requests of type `kind` that the first store has served.
 async fn requests(cluster: &Cluster, kind: &str) -> u64 {
     let address = &cluster.status_addresses()[0];
     let metrics = client::shell::http::get(address, "/metrics", Duration::from_secs(20)).await;
@@ -195,7 +196,7 @@ async fn keys_with_different_ttls_are_restored_in_batches() {
     assert!(matches!(raw.ttl("1999").await.unwrap(), TimeToLive::Seconds(1_998_500..1_999_500)));
 }
 
-/// The files below `path` that another user of the machine can read.
+/// Returns the files under `path` that users other than the owner can access.
 fn readable_by_others(path: &Path) -> Vec<String> {
     let metadata = path.metadata().unwrap();
     if metadata.permissions().mode() & 0o077 == 0 {
@@ -209,7 +210,7 @@ fn readable_by_others(path: &Path) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_owner_can_read_data_backups_and_exports() {
-    // The operator has created the directories, and left them open to everybody.
+    // Simulate an operator who created the directories in advance as world-readable.
     let dir = tempfile::tempdir().unwrap();
     let [data, backups, export] =
         ["data", "backups", "export.csv"].map(|name| dir.path().join(name));

@@ -1,4 +1,4 @@
-//! The data commands, the shell and `status` against a real cluster: what goes in comes out, byte for byte.
+//! Tests the data commands, the shell and the admin commands against an embedded cluster.
 #![cfg(feature = "cli")]
 
 use std::{
@@ -13,7 +13,7 @@ struct World {
     _runtime: tokio::runtime::Runtime,
 }
 
-/// What a command printed, and its exit code.
+/// The exit code and output of a command.
 struct Done {
     code: Option<i32>,
     stdout: Vec<u8>,
@@ -37,7 +37,7 @@ impl World {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        // A command that reads nothing may be gone already.
+        // Ignore write errors, because a command that does not read stdin may have exited already.
         let _ = child.stdin.take().unwrap().write_all(stdin);
         let output = child.wait_with_output().unwrap();
         Done {
@@ -51,7 +51,7 @@ impl World {
         self.run_with(b"", args)
     }
 
-    /// What a command printed that must succeed in silence on stderr.
+    /// Runs a command, asserts that it succeeds with empty stderr, and returns its stdout.
     fn ok(&self, args: &[&str]) -> String {
         let done = self.run(args);
         assert_eq!((done.code, done.stderr.as_str()), (Some(0), ""), "{args:?}");
@@ -80,12 +80,12 @@ fn what_is_put_is_got() {
     let missing = world.run(&["get", "hello"]);
     assert_eq!((missing.code, missing.stdout.len()), (Some(5), 0));
     assert!(
-        missing.stderr.starts_with("error[TK4001]: no such key: hello\n"),
+        missing.stderr.starts_with("error[TK4001]: key not found: hello\n"),
         "{}",
         missing.stderr
     );
     world.ok(&["put", "hello", "elsewhere", "--cf", "write"]);
-    assert_eq!(world.run(&["get", "hello"]).code, Some(5), "column families are apart");
+    assert_eq!(world.run(&["get", "hello"]).code, Some(5), "column families should be independent");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_lost_comparison_is_exit_code_6() {
     assert_eq!(lost.stdout, b"{\"previous\":\"2\",\"swapped\":false}\n");
     assert!(!lost.stderr.contains("\"2\""), "errors must not show values: {}", lost.stderr);
     assert_eq!(world.ok(&["get", "k"]), "2\n");
-    // Numbers below zero are values like others.
+    // Negative numbers must be parsed as values, not as flags.
     world.ok(&["cas", "k", "2", "-3"]);
     world.ok(&["cas", "k", "-3", "-0.5"]);
     assert_eq!(world.ok(&["get", "k"]), "-0.5\n");
@@ -127,7 +127,7 @@ fn scripts_stop_at_the_first_error_unless_told_to_go_on() {
     let done = world.run_with(script, &["shell"]);
     assert_eq!((done.code, &done.stdout[..]), (Some(5), &b""[..]));
     assert!(
-        done.stderr.starts_with("error[TK4001]: line 3: no such key: nope\n"),
+        done.stderr.starts_with("error[TK4001]: line 3: key not found: nope\n"),
         "{}",
         done.stderr
     );
@@ -154,7 +154,7 @@ fn a_value_comes_bare_and_many_keys_go_at_once() {
         }
         let unasked = world.run(&["delete", "--prefix", "a/", mode]);
         assert_eq!(unasked.code, Some(7), "{}", unasked.stderr);
-        assert!(unasked.stderr.contains("--yes is missing"), "{}", unasked.stderr);
+        assert!(unasked.stderr.contains("--yes is required"), "{}", unasked.stderr);
         let keys = || world.ok(&["scan", "--keys-only", "-o", "plain", mode]);
         assert_eq!(keys(), "a/1\na/2\na0\nb\nc\n");
         world.ok(&["delete", "--prefix", "a/", "--yes", mode]);
@@ -183,7 +183,7 @@ fn stores_regions_and_operators_need_no_curl() {
     assert_eq!(rest, format!("-∞\t∞\t{store}\t{store}\tserves\n"));
     assert_eq!(world.ok(&["operators"]), "");
     assert_eq!(world.ok(&["operators", "split", &region, "m\\xff"]), "The operator is created.\n");
-    assert!((0..600).any(|_| regions().lines().count() == 2), "it is never cut");
+    assert!((0..600).any(|_| regions().lines().count() == 2), "the region did not split");
     let upper = world.ok(&["regions", "z", "-o", "plain"]);
     assert!(upper.contains("\tm\\xff\t∞\t"), "{upper}");
     assert_eq!(world.ok(&["regions", "--check", "down-peer"]), "");
@@ -194,7 +194,7 @@ fn stores_regions_and_operators_need_no_curl() {
         (["scheduler", "remove", "99"], "`tinykv scheduler members`"),
     ] {
         let said = world.run(&command).stderr;
-        assert!(said.contains(&format!("try    {lists} lists")), "{said}");
+        assert!(said.contains(&format!("try    run {lists} to list")), "{said}");
     }
 
     world.ok(&["stores", "remove", &store, "--force", "--quiet"]);
@@ -216,7 +216,7 @@ fn the_doctor_looks_at_machine_and_cluster() {
     for check in ["files", "settings", "memory", "disk", "network", "clock", "cluster"] {
         assert!(findings.iter().any(|finding| finding["check"] == check), "{check}");
     }
-    // How the machine is that runs this is its own affair.
+    // The findings depend on the test machine, so only check that the exit code matches them.
     let is_well = findings.iter().all(|finding| finding["good"] == true);
     assert_eq!(done.code, Some(if is_well { 0 } else { 8 }));
 }
@@ -261,7 +261,7 @@ fn a_shell_works_in_transactions() {
     b	2
     c	3
     ");
-    // The cluster holds transactional data now, and every command knows.
+    // The cluster's key mode is now transactional, and commands detect that without `--txn`.
     assert_eq!(world.ok(&["get", "c"]), "3\n");
     world.ok(&["put", "d", "4"]);
     assert_eq!(world.ok(&["get", "d", "--txn"]), "4\n");

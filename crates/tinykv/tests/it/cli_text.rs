@@ -1,9 +1,10 @@
-//! What the command line says when there is no cluster: words, streams and exit codes, from the binary itself.
+//! Tests the error messages, output streams and exit codes of the `tinykv` binary without a
+//! cluster.
 #![cfg(feature = "cli")]
 
 use std::process::{Command, Output, Stdio};
 
-/// Nobody listens there: the port is privileged and unused.
+/// An address with no listener. The port is privileged and unused.
 const NOBODY: &str = "127.0.0.1:1";
 
 fn tinykv(args: &[&str]) -> Output {
@@ -13,15 +14,16 @@ fn tinykv(args: &[&str]) -> Output {
         .env_remove("TINYKV_CONFIG_FILE")
         .stdin(Stdio::null())
         .output()
-        .expect("the binary was built for this test")
+        .expect("the tinykv binary should run")
 }
 
-/// Exit code and stderr of a command that must print no data.
+/// Runs a command, asserts that stdout is empty and stderr has no colour codes, and returns the
+/// exit code and stderr.
 fn failure(args: &[&str]) -> (Option<i32>, String) {
     let output = tinykv(args);
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "", "data on stdout: {args:?}");
-    let stderr = String::from_utf8(output.stderr).expect("messages are UTF-8");
-    assert!(!stderr.contains('\u{1b}'), "colours in a pipe: {stderr:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "", "stdout should be empty: {args:?}");
+    let stderr = String::from_utf8(output.stderr).expect("stderr should be UTF-8");
+    assert!(!stderr.contains('\u{1b}'), "piped stderr should have no colour codes: {stderr:?}");
     (output.status.code(), stderr)
 }
 
@@ -50,7 +52,7 @@ fn an_unreachable_cluster_is_exit_code_4_with_a_reason_for_each_address() {
 fn programs_get_the_same_as_one_object_on_stderr() {
     let (code, stderr) = failure(&["get", "hello", "-e", NOBODY, "-o", "json"]);
     assert_eq!(code, Some(4));
-    let json: serde_json::Value = serde_json::from_str(&stderr).expect("one JSON object");
+    let json: serde_json::Value = serde_json::from_str(&stderr).expect("stderr should be a single JSON object");
     assert_eq!(json["error"]["code"], "TK2001");
     assert_eq!(json["error"]["retryable"], true);
     for field in ["message", "cause", "try"] {

@@ -1,4 +1,5 @@
-//! Kills and pauses a tinykv process under 8 writers. Every acknowledged write must survive.
+//! Kills and pauses a tinykv process while 8 clients write to it. Every acknowledged write must
+//! survive.
 //!
 //! `cargo xtask ci` runs the same scenarios against the release build (docs/TESTING.md).
 #![cfg(feature = "cli")]
@@ -11,7 +12,7 @@ use chaos::{
 use tempfile::TempDir;
 
 async fn run(scenario: Scenario, rounds: u32, settings: &[&str]) -> (TempDir, Report) {
-    let dir = TempDir::with_prefix("tinykv-crash-").expect("a temporary directory");
+    let dir = TempDir::with_prefix("tinykv-crash-").expect("failed to create a temporary directory");
     let options = Options {
         binary: env!("CARGO_BIN_EXE_tinykv").into(),
         dir: dir.path().to_owned(),
@@ -26,7 +27,7 @@ async fn run(scenario: Scenario, rounds: u32, settings: &[&str]) -> (TempDir, Re
 
 #[track_caller]
 fn assert_passed(dir: TempDir, report: &Report) {
-    assert!(report.passed(), "{}\nkept in {}", report.to_text(), dir.keep().display());
+    assert!(report.passed(), "{}\ntest data kept in {}", report.to_text(), dir.keep().display());
     print!("{}", report.to_text());
 }
 
@@ -43,7 +44,8 @@ async fn a_paused_process_resumes_without_a_wrong_response() {
     assert_passed(dir, &report);
 }
 
-/// Tests the harness itself: the in-memory engine loses every write in a kill.
+/// Tests the harness itself. The in-memory engine loses all writes when it is killed, and the
+/// harness must detect that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_harness_reports_lost_writes() {
     let (_dir, report) = run(Scenario::Kill, 2, &["storage.engine=memory"]).await;

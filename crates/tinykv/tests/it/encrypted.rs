@@ -1,5 +1,5 @@
-//! An encrypted cluster as a shell makes it: the commands of docs/OPERATIONS.md, what people see who forget something, and how a
-//! cluster moves there.
+//! Tests TLS through the command line: the setup commands in docs/OPERATIONS.md, the errors for
+//! incomplete TLS settings, and the rolling migration from plaintext to TLS.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{path::Path, thread};
@@ -35,7 +35,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     let no_prefix = [&issue[..], &["some", "--role", "read", "--prefix", ""]].concat();
     let (code, _, stderr) = output(TINYKV, folder, &no_prefix);
     assert_eq!(code, 2);
-    assert!(stderr.contains("--prefix is empty"), "{stderr}");
+    assert!(stderr.contains("--prefix must not be empty"), "{stderr}");
 
     let files = |name: &str| {
         let (cert, key) = (format!("tls/{name}.pem"), format!("tls/{name}-key.pem"));
@@ -68,7 +68,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     assert_eq!(run("app", &["restore", "backups", "--prefix", "hello", "--to", "old"]).0, 0);
     assert_eq!(run("look", &["get", "old"]).1, "world\n");
 
-    // A barrier shows in the status, and only an admin removes it.
+    // A GC barrier appears in the status, and only the admin role can remove it.
     let name = "change feed/1?";
     block_on(async {
         let [ca, cert, key] =
@@ -94,7 +94,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     assert_eq!(code, 7);
     assert!(stderr.starts_with("error[TK2013]: this needs the role admin"), "{stderr}");
 
-    // Without certificates, and with half of them.
+    // Connect without TLS, with only the CA, and with only a certificate.
     let (code, _, stderr) = output(TINYKV, folder, &["get", "hello", "-e", endpoint]);
     assert_eq!(code, 7);
     let plain = format!(
@@ -109,7 +109,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
         output(TINYKV, folder, &["get", "hello", "-e", endpoint, "--cert", "tls/app.pem"]);
     assert_eq!(code, 3);
     assert!(stderr.starts_with("error[TK1032]: "), "{stderr}");
-    // Scripts have the settings in the environment.
+    // The TLS settings can also come from environment variables.
     let mut command = crate::processes::command(TINYKV, folder);
     command.args(["get", "hello", "-e", &format!("https://{endpoint}")]);
     command.env("TINYKV_SECURITY__CA_PATH", "tls/ca.pem");
@@ -164,7 +164,7 @@ fn the_log_status_and_doctor_warn_about_expiry_and_missing_roles() {
     };
     expected.into_iter().for_each(wait_for_log);
 
-    // A certificate for clients cannot replace the node's.
+    // The node must refuse to reload a client certificate in place of its node certificate.
     assert_eq!(run("cert issue --dir . --name node --role read").0, 0);
     wait_for_log(
         "keeping the previous contents of the files: node.pem: the new certificate is for another purpose",
@@ -174,7 +174,7 @@ fn the_log_status_and_doctor_warn_about_expiry_and_missing_roles() {
 
 const NODES: usize = 3;
 
-/// Three nodes, each a scheduler and a store, at addresses that they keep.
+/// Three nodes with fixed addresses. Each runs a scheduler member and a store.
 struct Nodes<'a> {
     folder: &'a Path,
     schedulers: Vec<String>,
@@ -198,7 +198,8 @@ impl Nodes<'_> {
     }
 }
 
-/// Waits until one node may be away.
+/// Waits until the scheduler and all regions have three voters, so that the cluster tolerates the
+/// loss of one node.
 async fn until_replicated(client: &Client) {
     let is_whole = |region: &client::RegionInfo| {
         let voters = region.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
@@ -234,7 +235,7 @@ fn a_cluster_moves_from_plain_text_to_tls_node_by_node_and_no_request_fails() {
 
     let schedulers = hosts.iter().map(|host| format!("{host}:2379")).collect();
     let site = Nodes { folder, schedulers };
-    // None is ready before most of them are there.
+    // Start the nodes concurrently, because none becomes ready until a majority is running.
     let mut nodes: Vec<Running> = thread::scope(|scope| {
         let begin = |node| {
             let site = &site;
@@ -244,7 +245,8 @@ fn a_cluster_moves_from_plain_text_to_tls_node_by_node_and_no_request_fails() {
         begun.into_iter().map(|node| node.join().unwrap()).collect()
     });
     block_on(async {
-        // Nodes learn TLS while clients know none; then clients have it, and nodes forget plain text.
+        // In the first pass, nodes enable TLS but still accept plaintext clients. In the second
+        // pass, clients use TLS and nodes stop accepting plaintext.
         let security = Security::open(files).unwrap();
         for (settings, security) in [(&both[..], Security::default()), (&encrypted[..], security)] {
             let client = Client::with_security(&site.schedulers, Options::default(), security)
@@ -257,7 +259,7 @@ fn a_cluster_moves_from_plain_text_to_tls_node_by_node_and_no_request_fails() {
                 nodes.remove(0).stop();
                 nodes.push(site.run(node, settings));
                 let before = *counted.borrow_and_update();
-                counted.wait_for(|&now| before + 20 < now).await.expect("no request has failed");
+                counted.wait_for(|&now| before + 20 < now).await.expect("the load task should keep running without a failed request");
             }
             drop(counted);
             load.await.unwrap();

@@ -1,4 +1,4 @@
-//! `tinykv export` and `import`: what comes out goes in again.
+//! Tests `tinykv export` and `tinykv import` against an embedded cluster.
 #![cfg(feature = "cli")]
 
 use std::time::Duration;

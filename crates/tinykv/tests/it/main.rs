@@ -1,6 +1,6 @@
-//! All tests of the product from outside, in one program: as a library with a cluster in it, and as the processes that a
-//! shell starts.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Integration tests, built as a single binary. They exercise tinykv both as a library with an
+//! embedded cluster and as real processes.
+#![expect(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod addresses;
 mod api_mode;

@@ -1,7 +1,8 @@
-//! Processes as a shell sees them: what they print where, the ready file, signals, exit codes.
+//! Tests the binaries as real processes: output streams, the ready file, signals and exit codes.
 //!
-//! Every process listens on free ports and keeps its data in a folder of its own or nowhere. Nothing waits for time:
-//! a process says that it is ready, and everything else is waiting for its end.
+//! Every process listens on ephemeral ports, and keeps its data in its own directory or in memory.
+//! The tests never sleep. They wait only for a process to report that it is ready, or for it to
+//! exit.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{
@@ -28,7 +29,8 @@ pub(crate) const TINYKV: &str = env!("CARGO_BIN_EXE_tinykv");
 const STORE: &str = env!("CARGO_BIN_EXE_tinykv-server");
 const SCHEDULER: &str = env!("CARGO_BIN_EXE_tinyscheduler-server");
 
-/// A program without the variables of whoever runs the tests.
+/// Builds a command that runs `program` in `dir`, without any tinykv environment variables
+/// inherited from the test runner.
 pub(crate) fn command(program: &str, folder: &Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -51,11 +53,12 @@ pub(crate) fn output(program: &str, folder: &Path, args: &[&str]) -> (i32, Strin
     )
 }
 
-/// A process that is killed when the test ends, however it ends.
+/// A running process. It is killed on drop, so that it cannot outlive a failed test.
 pub(crate) struct Running(Child);
 
 impl Running {
-    /// Starts a process and returns when it has written its ready file.
+    /// Starts a process and waits until it is ready. Returns the process and the contents of its
+    /// ready file.
     pub(crate) fn start(
         program: &str,
         folder: &Path,
@@ -68,7 +71,7 @@ impl Running {
             .arg(&ready_file)
             .spawn()
             .unwrap();
-        // The line that says so is written after the file.
+        // The process prints its "ready" line after it has written the ready file.
         let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
         let mut seen = String::new();
         let is_ready = lines.by_ref().map_while(Result::ok).any(|line| {
@@ -76,7 +79,7 @@ impl Running {
             seen.push('\n');
             line.contains("ready in ") || line.contains(": ready ")
         });
-        assert!(is_ready, "{program} {args:?} said:\n{seen}");
+        assert!(is_ready, "{program} {args:?} exited before it was ready; stderr:\n{seen}");
         let text = std::fs::read_to_string(&ready_file).unwrap();
         (Running(child), serde_json::from_str(&text).unwrap())
     }
@@ -86,29 +89,30 @@ impl Running {
         kill_process(pid, signal).unwrap();
     }
 
-    /// Reads what the process says up to a line with `text`.
+    /// Reads stderr up to the first line that contains `text`.
     fn wait_for(&mut self, text: &str) {
         let stderr = self.0.stderr.as_mut().unwrap();
         let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.contains(text)), "it never said {text:?}");
+        assert!(lines.any(|line| line.contains(text)), "stderr ended without a line containing {text:?}");
     }
 
     fn exit_code(self) -> i32 {
         self.end().0
     }
 
-    /// Ends it as an operator does who means to start it again.
+    /// Stops the process gracefully with SIGTERM, and asserts that it exits with code 0.
     pub(crate) fn stop(self) {
         self.signal(Signal::TERM);
         assert_eq!(self.exit_code(), 0);
     }
 
-    /// The exit code, and what it said on standard error since it was ready.
+    /// Waits for the process to exit. Returns its exit code and the stderr output that has not been
+    /// read yet.
     fn end(mut self) -> (i32, String) {
         let mut rest = String::new();
         self.0.stderr.take().unwrap().read_to_string(&mut rest).unwrap();
         let status = self.0.wait().unwrap();
-        (status.code().unwrap_or_else(|| panic!("was killed; it said:\n{rest}")), rest)
+        (status.code().unwrap_or_else(|| panic!("process was killed by a signal; stderr:\n{rest}")), rest)
     }
 }
 
@@ -145,7 +149,7 @@ fn a_dev_cluster_says_where_it_is_and_ends_with_0_after_ctrl_c() {
         process.signal(signal);
         assert_eq!(process.exit_code(), 0);
     }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "--memory keeps nothing");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "--memory should create no file other than the ready file");
 }
 
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
@@ -162,12 +166,12 @@ async fn channel(addr: &serde_json::Value) -> tonic::transport::Channel {
     tonic::transport::Endpoint::from_shared(uri).unwrap().connect().await.unwrap()
 }
 
-/// Their ports are others after the restart.
+/// The members listen on ephemeral ports, so their addresses change across the restart.
 #[test]
 fn several_schedulers_lead_in_turn_and_find_each_other_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = None;
-    // The data know that there are several.
+    // The second start omits `--schedulers`, because the data directory records the member count.
     for start in [&["dev", "--schedulers", "3"][..], &["dev"]] {
         let args: Vec<&str> = start.iter().copied().chain(FREE).collect();
         let (process, ready) = Running::start(TINYKV, folder.path(), &args);
@@ -197,7 +201,7 @@ fn several_schedulers_lead_in_turn_and_find_each_other_after_a_restart() {
     }
 }
 
-/// Real clients keep such streams open as long as they live.
+/// Real clients keep their `BatchCommands` and TSO streams open for their whole lifetime.
 #[test]
 fn streams_that_clients_never_end_do_not_hold_up_the_end() {
     let folder = tempfile::tempdir().unwrap();
@@ -225,8 +229,9 @@ fn streams_that_clients_never_end_do_not_hold_up_the_end() {
         assert_eq!(timestamps.message().await.unwrap().unwrap().count, 1);
 
         process.signal(Signal::TERM);
-        assert!(answers.message().await.unwrap().is_none(), "a stream ends in order");
-        // Another scheduler may go on.
+        assert!(answers.message().await.unwrap().is_none(), "the batch stream should end without an error");
+        // The TSO stream ends with "not leader", so that the client fails over to another scheduler
+        // member.
         let end = timestamps.message().await.unwrap_err();
         assert_eq!((end.code(), end.message()), (tonic::Code::Unavailable, "not leader"));
     });
@@ -244,7 +249,8 @@ fn a_second_signal_stops_at_once() {
         let channel = channel(&ready["stores"][0]).await;
         let mut store = tonic::client::Grpc::new(channel.clone());
         store.ready().await.unwrap();
-        // A unary call whose request never ends.
+        // Start a unary call whose request never completes, so that the graceful shutdown has to
+        // wait.
         let request = tonic::Request::new(tokio_stream::pending::<RawGetRequest>());
         let path = "/tikvpb.Tikv/RawGet".parse().unwrap();
         let codec = tonic_prost::ProstCodec::<RawGetRequest, RawGetResponse>::default();
@@ -252,19 +258,21 @@ fn a_second_signal_stops_at_once() {
         let mut health = HealthClient::new(channel);
         tokio::select! {
             biased;
-            ended = stuck => panic!("ended with {:?}", ended.map(|_| ())),
-            // Behind the other on the same connection: when it has its answer, the other has arrived.
+            ended = stuck => panic!("the stuck call should not complete, but returned {:?}", ended.map(|_| ())),
+            // The health check follows the stuck call on the same connection. Its response proves
+            // that the server has received the stuck call.
             healthy = health.check(HealthCheckRequest::default()) => drop(healthy.unwrap()),
         }
-        // Dropping the call would end it.
+        // Keep the stuck call alive during the shutdown. Dropping it would cancel it.
         process.signal(Signal::TERM);
-        process.wait_for("stopping");
+        process.wait_for("shutting down");
         process.signal(Signal::INT);
         assert_eq!(process.exit_code(), 130);
     });
 }
 
-/// A creation that was cut short, or a hand that removed the file: data is never begun over.
+/// The FORMAT file can be missing after an interrupted initialization or an accidental deletion.
+/// The store must never reinitialize existing data.
 #[test]
 fn a_folder_without_format_keeps_its_store_and_takes_no_other_cluster() {
     let folder = tempfile::tempdir().unwrap();
@@ -287,13 +295,13 @@ fn a_folder_without_format_keeps_its_store_and_takes_no_other_cluster() {
     process.signal(Signal::TERM);
     assert_eq!(process.exit_code(), 0);
 
-    // Another scheduler is another cluster.
+    // Deleting the scheduler's data makes the next start create a different cluster.
     std::fs::remove_file(&format).unwrap();
     std::fs::remove_dir_all(folder.path().join("data/scheduler")).unwrap();
     let (code, _, said) = output(TINYKV, folder.path(), &args);
     assert_eq!(code, 1, "{said}");
     assert!(said.contains("its engine holds store"), "{said}");
-    assert!(!format.exists(), "it was left as it was");
+    assert!(!format.exists(), "a failed start should not recreate the FORMAT file");
 }
 
 #[test]

@@ -1,17 +1,18 @@
-//! The README tells the truth: its transcripts are executed, in order, against one cluster, and what they print is
-//! compared line by line.
+//! Runs the README's transcripts in order against one cluster, and compares the output with the
+//! README.
 //!
-//! A transcript is a fenced block marked `console`. Its lines that begin with `$ ` are commands, what follows up to
-//! the next command is what a person sees. Commands run in a shell, with `tinykv` in the path and the cluster's address
-//! in the environment, so that they are exactly what a reader types. Commands that begin with `cargo` are left out:
-//! they are how a reader gets there.
+//! A transcript is a fenced block marked `console`. Lines that start with `$ ` are commands, and
+//! the lines up to the next command are the expected output. Commands run in a shell, with `tinykv`
+//! on the `PATH` and the cluster's address in the environment, so they work exactly as a reader
+//! would type them. Commands that start with `cargo` are skipped, because they only build or
+//! install the binary.
 #![cfg(feature = "cli")]
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use chaos::process::Launch;
 
-/// A command and what it must print.
+/// A command from a transcript, with its expected output.
 #[derive(Debug, PartialEq, Eq)]
 struct Exchange {
     line: usize,
@@ -19,7 +20,7 @@ struct Exchange {
     output: String,
 }
 
-/// The transcripts of a Markdown text.
+/// Extracts the commands and their expected output from Markdown text.
 fn transcripts(text: &str) -> Vec<Exchange> {
     let mut exchanges: Vec<Exchange> = Vec::new();
     let mut inside = false;
@@ -41,7 +42,7 @@ fn transcripts(text: &str) -> Vec<Exchange> {
     exchanges
 }
 
-/// Cargo runs tests in the folder of their package.
+/// The path is relative to the package directory, which is where Cargo runs tests.
 const README: &str = "../../README.md";
 
 #[test]
@@ -74,7 +75,7 @@ async fn every_transcript_of_the_readme_is_true() {
     let (ready, _) = process.ready(Duration::from_secs(30)).await.unwrap();
 
     let exchanges = transcripts(&fs::read_to_string(README).unwrap());
-    assert!(3 < exchanges.len(), "the README has a transcript");
+    assert!(3 < exchanges.len(), "the README should contain more than three commands");
     let folder = binary.parent().unwrap().display().to_string();
     let path = format!("{folder}:{}", std::env::var("PATH").unwrap_or_default());
     for exchange in exchanges {

@@ -1,7 +1,8 @@
-//! Three schedulers and a store, each a process. The scheduler that leads is killed, again and again, and clients see no
-//! more of it than a pause.
+//! Scheduler failover tests with three scheduler members and a store, each in its own process. The
+//! leader is killed repeatedly, and clients must see only a pause.
 //!
-//! Schedulers have loopback addresses for themselves: on 127.0.0.1 a port that is given back may be somebody else's at once.
+//! Each member has its own loopback address. On 127.0.0.1, another test could take a member's port
+//! while the member is down.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{thread, time::Duration};
@@ -13,7 +14,8 @@ use crate::processes::{Running, TINYKV, block_on};
 
 const MEMBERS: usize = 3;
 
-/// A loopback address that no other test of this machine has.
+/// Returns a loopback address that is derived from the process ID and `host`, so that no other test
+/// uses it.
 pub(crate) fn own_host(host: usize) -> String {
     let [.., high, low] = std::process::id().to_be_bytes();
     format!("127.{}.{low}.{host}", high | 128)
@@ -22,19 +24,20 @@ pub(crate) fn own_host(host: usize) -> String {
 struct Site {
     root: tempfile::TempDir,
     addresses: Vec<String>,
-    /// `None`: it was killed.
+    /// The member processes. `None` marks a member that was killed.
     members: Vec<Option<Running>>,
 }
 
 impl Site {
-    /// Has schedulers at loopback addresses from `host` on.
+    /// Assigns the members consecutive loopback addresses, starting at `host`. Starts no process.
     fn new(host: usize) -> Site {
         let root = tempfile::tempdir().unwrap();
         let addresses = (host..host + MEMBERS).map(|host| format!("{}:2379", own_host(host)));
         Site { root, addresses: addresses.collect(), members: Vec::new() }
     }
 
-    /// Starts the first members of a new cluster. None is ready before most of them are there.
+    /// Starts the initial members of a new cluster. They start concurrently, because none becomes
+    /// ready until a majority is running.
     fn start() -> Site {
         let mut site = Site::new(1);
         site.members = thread::scope(|scope| {
@@ -66,20 +69,20 @@ impl Site {
 
     fn run_store(&self, endpoints: &str) -> Running {
         let free = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"];
-        // It hears of new members when it reports.
+        // The store discovers new members when it sends heartbeats, so send them often.
         let often = ["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"];
         let args = ["--roles", "store", "-e", endpoints].into_iter().chain(free).chain(often);
         self.run("store", &Vec::from_iter(args))
     }
 
-    /// When the store was last heard, in nanoseconds since 1970.
+    /// Returns the time of the store's last heartbeat, in nanoseconds since the Unix epoch.
     async fn last_heartbeat(&self) -> u64 {
         let stores = http::get(&self.addresses[0], "/pd/api/v1/stores", Duration::from_secs(60));
         let stores: serde_json::Value = serde_json::from_str(&stores.await.unwrap().body).unwrap();
         stores["stores"][0]["store"]["last_heartbeat"].as_u64().unwrap()
     }
 
-    /// What a member says of all, if it runs.
+    /// Fetches the member list from `member`. Returns `None` if that member is not running.
     async fn ask(&self, member: usize) -> Option<serde_json::Value> {
         self.members[member].as_ref()?;
         let patience = Duration::from_secs(60);
@@ -87,7 +90,8 @@ impl Site {
         Some(serde_json::from_str(&answer.unwrap().body).unwrap())
     }
 
-    /// Who leads, once all that run say the same, and that it is one of them.
+    /// Waits until all running members agree on the membership and on a running leader, and returns
+    /// the leader's index.
     async fn leader(&self) -> usize {
         loop {
             let mut said = Vec::new();
@@ -108,15 +112,16 @@ impl Site {
     }
 }
 
-/// Counts in the cluster, with two keys in step, until nobody listens any more.
+/// Increments a counter under both a transactional and a raw key, and checks both values and the
+/// timestamp order in each round. Runs until the `progress` receiver is dropped.
 pub(crate) async fn count(raw: RawClient, txns: TxnClient, progress: watch::Sender<u64>) {
     let mut latest = txns.timestamp().await.unwrap();
     let mut committed = latest;
     for number in 1.. {
         let (before, now) = ((number - 1).to_string(), number.to_string());
         let mut txn = txns.begin().await.unwrap();
-        // A commit may take the place of the next timestamp.
-        assert!(latest < txn.start_ts() && committed <= txn.start_ts(), "timestamps go back");
+        // A commit timestamp may equal the next timestamp from the TSO, so allow equality here.
+        assert!(latest < txn.start_ts() && committed <= txn.start_ts(), "timestamps should never go backwards");
         latest = txn.start_ts();
         if 1 < number {
             assert_eq!(txn.get("count").await.unwrap().unwrap(), before.as_bytes());
@@ -144,7 +149,7 @@ fn transactions_go_on_whichever_scheduler_is_killed() {
             let leader = site.leader().await;
             site.members[leader] = None;
             let before = *counted.borrow_and_update();
-            counted.wait_for(|&now| before + 20 < now).await.expect("no request has failed");
+            counted.wait_for(|&now| before + 20 < now).await.expect("the load task should keep running without a failed request");
             assert_ne!(site.leader().await, leader);
             site.members[leader] = Some(site.run_member(leader));
         }
@@ -153,7 +158,8 @@ fn transactions_go_on_whichever_scheduler_is_killed() {
     });
 }
 
-/// Whoever was told of one scheduler learns of the others.
+/// Clients and stores that are configured with one scheduler address must discover the members that
+/// join later.
 #[test]
 fn the_first_scheduler_can_be_lost_once_others_have_joined() {
     let mut site = Site::new(1 + MEMBERS);
@@ -164,20 +170,21 @@ fn the_first_scheduler_can_be_lost_once_others_have_joined() {
         let client = Client::connect([&first], Options::default()).await.unwrap();
         let (progress, mut counted) = watch::channel(0);
         let load = tokio::spawn(count(client.raw(), client.txn(), progress));
-        counted.wait_for(|&now| 0 < now).await.expect("no request has failed");
+        counted.wait_for(|&now| 0 < now).await.expect("the load task should keep running without a failed request");
         for member in 1..MEMBERS {
             site.members.push(Some(site.run_with(member, &["--join", &first])));
         }
         assert_eq!(site.leader().await, 0);
         while !client.learning_members().await.unwrap().is_empty() {}
-        // Lists of members are asked for anew after five seconds.
+        // Member lists are refreshed after five seconds. Wait eight, so that the client and the
+        // store know the new members.
         let joined = site.last_heartbeat().await;
         while site.last_heartbeat().await < joined + 8_000_000_000 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         site.members[0] = None;
         let before = *counted.borrow_and_update();
-        counted.wait_for(|&now| before + 20 < now).await.expect("no request has failed");
+        counted.wait_for(|&now| before + 20 < now).await.expect("the load task should keep running without a failed request");
         drop(counted);
         load.await.unwrap();
     });

@@ -1,4 +1,4 @@
-//! Transactions of the client against a real cluster whose regions split meanwhile.
+//! Tests client transactions against an embedded cluster whose regions split during the test.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use types::{Bytes, KeyRange};
 
 const MODES: [CommitMode; 3] = [CommitMode::TwoPhase, CommitMode::Async, CommitMode::OnePhase];
 
-/// A cluster whose regions split after a few keys.
+/// Starts a cluster whose regions split after a few keys.
 async fn cluster(api: ApiMode) -> Cluster {
     let builder = Cluster::builder().api(api).configure(|config| {
         config.raftstore.split_region_check_tick_interval = Duration::from_millis(100);
@@ -85,7 +85,7 @@ async fn the_second_optimistic_writer_loses_and_a_pessimistic_one_sees_the_newes
     assert!(matches!(error, Error::WriteConflict { .. }), "{error}");
     assert_eq!(error.kind(), Kind::Conflict);
 
-    assert_eq!(waits.get("a").await.unwrap(), None, "its start was before");
+    assert_eq!(waits.get("a").await.unwrap(), None, "a plain read should not see a commit after the start timestamp");
     assert_eq!(waits.get_for_update("a").await.unwrap(), Some("won".into()));
     let mut second = txns.begin_pessimistic().await.unwrap();
     let locking = tokio::spawn(async move {
@@ -112,7 +112,7 @@ fn amount(value: &Bytes) -> i64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
-/// Moves `money` from one account to another, if it is there.
+/// Transfers `money` between two accounts. Returns false if the source balance is too low.
 async fn transfer(
     txns: &TxnClient,
     locking: Locking,
@@ -123,7 +123,7 @@ async fn transfer(
         Locking::Optimistic => txns.begin().await?,
         Locking::Pessimistic => txns.begin_pessimistic().await?,
     };
-    // In one order, so that nobody waits in a circle.
+    // Lock the accounts in a fixed order to avoid deadlocks.
     let (low, high) = (from.min(to), from.max(to));
     let mut has = [0; 2];
     for (has, number) in has.iter_mut().zip([low, high]) {
@@ -132,7 +132,7 @@ async fn transfer(
             Locking::Pessimistic => txn.get_for_update(account(number)).await,
         };
         match value {
-            Ok(value) => *has = amount(&value.expect("accounts are never closed")),
+            Ok(value) => *has = amount(&value.expect("account should exist")),
             Err(error) => {
                 txn.rollback();
                 return Err(error);
@@ -150,7 +150,7 @@ async fn transfer(
     txn.commit().await.map(|_| true)
 }
 
-/// The next of some numbers that look drawn.
+/// Returns the next pseudorandom number from a linear congruential generator.
 fn next(state: &mut u64) -> usize {
     *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
     (*state >> 33) as usize
@@ -164,7 +164,8 @@ async fn money_is_moved_and_never_made() {
         opening.put(account(number), MONEY.to_string()).await.unwrap();
     }
     opening.commit().await.unwrap();
-    // The first region is cut while money is moved already; the rest is moved over several.
+    // Run transfers while the first region splits. The concurrent workload below then spans several
+    // regions.
     let client = cluster.client().await.unwrap();
     let mut random = 99;
     while client.regions(KeyRange::all(), 3).await.unwrap().len() < 3 {

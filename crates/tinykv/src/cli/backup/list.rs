@@ -1,4 +1,4 @@
-//! `tinykv backup list`.
+//! `tinykv backup list`: lists the backups in a repository.
 
 use std::io::{self, Write as _};
 
@@ -10,7 +10,8 @@ use super::{
     output::{self, Align, table},
 };
 
-/// Prints the backups of a place. Those that are damaged are named after the others.
+/// Prints the backups in `repository`. Backups with a corrupt manifest are reported as errors after
+/// the list.
 pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliError> {
     let (backups, damaged) = block_on(async {
         let (mut backups, mut damaged) = (Vec::new(), Vec::new());

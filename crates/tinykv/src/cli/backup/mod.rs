@@ -1,6 +1,7 @@
-//! `tinykv backup` and `tinykv restore`: everything that a cluster has, into a folder or an object store, and back.
+//! `tinykv backup` and `tinykv restore`: back up a whole cluster to a directory or object store,
+//! and restore it.
 //!
-//! What is printed on stdout is the result; how far it is goes to stderr, and only if that is a terminal.
+//! Results go to stdout. Progress goes to stderr, but only if stderr is a terminal.
 
 mod list;
 mod restore;
@@ -31,26 +32,26 @@ use super::{
 pub(super) use restore::{RestoreArgs, run as restore};
 use watch::watched;
 
-/// Arguments of `tinykv backup`.
+/// Arguments for `tinykv backup`.
 #[derive(Debug, Args)]
 #[command(
     subcommand_negates_reqs = true,
     after_long_help = "Examples:\n  \
-    tinykv backup /mnt/backups                   back up everything; only what is new is stored\n  \
-    tinykv backup list /mnt/backups\n  \
-    tinykv backup verify /mnt/backups            read them as a restore would\n  \
-    tinykv backup prune /mnt/backups --keep 7d   remove the older ones\n  \
-    tinykv restore /mnt/backups\n\n\
-    All of them take s3://BUCKET/PREFIX as well, for S3 and what speaks its protocol. Its keys are in the variables \
-    AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; AWS_REGION and AWS_ENDPOINT_URL say where it is.\n\n\
-    Transactional data are those of one moment. Raw data have no versions: each region is as it was at a moment of its own. \
-    A backup that was cut short is gone on with by the same command."
+    tinykv backup /mnt/backups                   back up the cluster, storing only new data\n  \
+    tinykv backup list /mnt/backups              list the backups\n  \
+    tinykv backup verify /mnt/backups            check that the backups are intact\n  \
+    tinykv backup prune /mnt/backups --keep 7d   remove backups older than seven days\n  \
+    tinykv restore /mnt/backups                  restore the newest backup\n\n\
+    All of these commands also accept s3://BUCKET/PREFIX, for S3 or an S3-compatible object store. They read the credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and the location from AWS_REGION and AWS_ENDPOINT_URL.\n\n\
+    Transactional data is backed up as a consistent snapshot at a single timestamp. Raw data has no MVCC versions, so each region is captured at a different point in time. Data is stored in chunks, which backups share. The output calls them \"pieces\".\n\n\
+    Rerun the command to resume an interrupted backup."
 )]
 pub(super) struct BackupArgs {
-    /// The folder for backups, which is made if it is missing, or s3://BUCKET/PREFIX.
+    /// Directory or s3://BUCKET/PREFIX to store the backup in. A directory is created if it does
+    /// not exist.
     #[arg(value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
-    /// Read at most so many bytes a second, such as 50MiB; 0: as many as there are.
+    /// Limit the read throughput to this many bytes per second, e.g. 50MiB. 0 means unlimited.
     #[arg(long, value_name = "SIZE")]
     rate: Option<ByteSize>,
     #[command(subcommand)]
@@ -61,30 +62,37 @@ pub(super) struct BackupArgs {
 enum Action {
     /// List backups, oldest first.
     List {
-        /// The folder, or s3://BUCKET/PREFIX.
+        /// Directory or s3://BUCKET/PREFIX that contains the backups.
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Read backups as a restore would, and say whether they are whole.
+    /// Check that backups are intact by reading them as a restore would.
+    ///
+    /// The summary ends with "all whole" if every file is intact. Otherwise it gives the number of
+    /// "damaged" (corrupt) files. A "piece" is a chunk of backup data.
     Verify(verify::VerifyArgs),
-    /// Remove old backups. The newest backup of each cluster is always kept.
+    /// Remove old backups, always keeping the newest backup of each cluster.
+    ///
+    /// Data chunks ("pieces" in the output) that no remaining backup uses are removed too.
     Prune {
-        /// The folder, or s3://BUCKET/PREFIX.
+        /// Directory or s3://BUCKET/PREFIX that contains the backups.
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// How old a backup may be, such as 7d.
+        /// Retention period, e.g. 7d. Backups older than this are removed.
         #[arg(long, value_name = "DURATION", value_parser = parse_keep)]
         keep: Duration,
-        /// Let the newest backup of this cluster expire too, because the cluster no longer exists.
+        /// Also allow the newest backup of this cluster to be removed. Use this for a cluster that
+        /// no longer exists.
         #[arg(long, value_name = "ID")]
         forget_cluster: Vec<u64>,
     },
 }
 
-/// A duration with its unit: whoever types 7 means days, and would be left with the backups of seven seconds.
+/// Parses the `--keep` duration, and requires a unit. A user who types `7` probably means days, but
+/// it would parse as seconds and prune almost every backup.
 fn parse_keep(text: &str) -> Result<Duration, String> {
     match text.trim().parse::<f64>() {
-        Ok(number) if number != 0.0 => Err(format!("{text} of what? For days write {text}d")),
+        Ok(number) if number != 0.0 => Err(format!("{text} has no unit; for days, write {text}d")),
         _ => output::parse_duration(text),
     }
 }
@@ -127,7 +135,7 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
             }
         }
         (None, Some(dir)) => show(&make(global, &dir, args.rate)?, global.output),
-        (None, None) => return Err(CliError::usage("backup needs a folder")),
+        (None, None) => return Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX")),
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
@@ -169,11 +177,11 @@ fn show(done: &BackupDone, format: Format) -> String {
                 count(*pieces, "piece"),
             );
             if *was_begun {
-                text += "; gone on with";
+                text += "; resumed an interrupted backup";
             }
             if let Some(before) = lapsed {
                 text += &format!(
-                    "\nEverything was read: the versions since backup {before} were not held any longer."
+                    "\nAll data was read, because the MVCC versions since backup {before} were no longer protected from garbage collection."
                 );
             }
             text + "\n"
@@ -181,40 +189,40 @@ fn show(done: &BackupDone, format: Format) -> String {
     }
 }
 
-/// Warns about a backup of a v2 cluster that holds only the keyspace `DEFAULT`.
+/// Prints a warning if the backup is of an API v2 cluster but contains only the keyspace `DEFAULT`.
 fn warn_if_partial(global: &Global, head: &backup::Head) {
     if head.is_partial() {
         output::warn(
             global,
             &format!(
-                "backup {} is partial: format 1 holds only the keyspace DEFAULT, and no other keyspaces or SQL tables. \
-             A new backup holds them all.",
+                "backup {} is partial: backup format 1 contains only the keyspace DEFAULT, and no other keyspaces or SQL tables. Take a new backup to include them.",
                 head.name()
             ),
         );
     }
 }
 
-/// `1 key`, `2 keys`.
+/// Formats a key count, e.g. `1 key` or `2 keys`.
 fn keys(number: u64) -> String {
     count(usize::try_from(number).unwrap_or(usize::MAX), "key")
 }
 
-/// The backups in a place that should have some already.
+/// Opens a backup repository that should already exist. Returns an error if `dir` is a local path
+/// that is not a directory.
 fn existing(dir: &Path) -> Result<Repository, CliError> {
     let repository = repository(dir)?;
     if !dir.to_string_lossy().contains("://") && !dir.is_dir() {
         return Err(CliError::new(
             Code::BackupNotFound,
-            format!("there is no folder {}", dir.display()),
+            format!("backup directory {} does not exist", dir.display()),
         )
-        .with_cause("The path is wrong, its disk is not mounted, or no backup was made there yet.")
-        .with_remedy("check the path; `tinykv backup DIR` makes the first backup"));
+        .with_cause("The path is wrong, its file system is not mounted, or no backup has been taken there yet.")
+        .with_remedy("check the path, or create the first backup with `tinykv backup DIR`"));
     }
     Ok(repository)
 }
 
-/// The backups in a folder, or an object store.
+/// Opens the backup repository at `dir`, which is a local directory or an S3 URL.
 fn repository(dir: &Path) -> Result<Repository, CliError> {
     let storage: Arc<dyn Storage> = match dir.to_str().filter(|text| text.contains("://")) {
         None => Arc::new(Folder::new(dir)),
@@ -222,10 +230,10 @@ fn repository(dir: &Path) -> Result<Repository, CliError> {
             Arc::new(Objects::s3(text, |name| std::env::var(name).ok())?)
         }
         Some(text) => {
-            let message = format!("{text} is neither a folder nor in S3");
+            let message = format!("unsupported backup location {text}");
             return Err(CliError::new(Code::Unsupported, message)
-                .with_cause("Backups are kept in folders, and in what speaks the protocol of S3.")
-                .with_remedy("write s3://BUCKET/PREFIX, or the path of a folder"));
+                .with_cause("Backups can be stored only in a directory or an S3-compatible object store.")
+                .with_remedy("use s3://BUCKET/PREFIX or a directory path"));
         }
     };
     Ok(Repository::new(storage))
@@ -237,17 +245,16 @@ impl From<backup::Error> for CliError {
             backup::Error::Cluster(error) => error.into(),
             backup::Error::Storage { ref name, .. } if name.starts_with(S3_SCHEME) => {
                 CliError::new(error.code(), error.to_string())
-                    .with_cause("The object store is not named in full, can't be reached, or refuses.")
+                    .with_cause("The object store is not fully configured, is unreachable, or rejected the request.")
                     .with_remedy(
-                        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL; \
-                         then repeat the command",
+                        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL; then rerun the command",
                     )
             }
             backup::Error::Unconditional { .. } => CliError::new(error.code(), error.to_string())
                 .with_cause("Without conditional writes, a concurrent prune could delete parts of a new backup.")
                 .with_remedy("upgrade the S3 server, or back up to a directory and copy the directory to S3"),
             backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
-                .with_cause("The backup holds keys for which this cluster has no matching keyspace.")
+                .with_cause("The backup contains keys for which this cluster has no matching keyspace.")
                 .with_remedy(
                     "restore into a new cluster with storage.api = \"v2\", or restore one keyspace with --keyspace NAME",
                 ),
@@ -281,8 +288,8 @@ mod tests {
         let args = parse(&["verify", "there"]).unwrap();
         assert!(matches!((args.dir, args.action), (None, Some(Action::Verify(_)))));
         assert!(parse(&[]).is_err());
-        assert!(parse(&["prune", "there"]).is_err(), "nobody guesses how long backups are kept");
-        assert!(parse(&["prune", "there", "--keep", "7"]).is_err(), "nor in what");
+        assert!(parse(&["prune", "there"]).is_err(), "prune should require --keep");
+        assert!(parse(&["prune", "there", "--keep", "7"]).is_err(), "--keep should require a unit");
         assert!(parse(&["prune", "there", "--keep", "7d"]).is_ok());
         assert!(repository(Path::new("gs://bucket/there")).is_err());
     }
@@ -310,7 +317,7 @@ mod tests {
         );
         let extent = Extent::Lapsed("20260130-081500-123".to_owned());
         let said = show(&BackupDone { extent, ..done }, Format::Table);
-        let why = "the versions since backup 20260130-081500-123 were not held any longer.\n";
+        let why = "the MVCC versions since backup 20260130-081500-123 were no longer protected from garbage collection.\n";
         assert!(said.ends_with(why), "{said}");
     }
 }

@@ -1,4 +1,4 @@
-//! `tinykv restore`.
+//! `tinykv restore`: selects a backup and restores it into the cluster.
 
 use std::{
     io::{self, Write as _},
@@ -20,41 +20,43 @@ use crate::cli::{
     output,
 };
 
-/// Arguments of `tinykv restore`.
+/// Arguments for `tinykv restore`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
-    tinykv restore /mnt/backups                                  the newest backup, into an empty cluster\n  \
-    tinykv restore /mnt/backups --only-missing                   deleted keys, into a cluster in use\n  \
-    tinykv restore /mnt/backups --keyspace shop                  one keyspace\n  \
-    tinykv restore /mnt/backups --backup 20260131                the newest one of that day\n  \
-    tinykv restore /mnt/backups --prefix user/ --to old-user/    some keys, beside those that are there\n\n\
+    tinykv restore /mnt/backups                                  restore the newest backup into an empty cluster\n  \
+    tinykv restore /mnt/backups --only-missing                   restore deleted keys into a live cluster\n  \
+    tinykv restore /mnt/backups --keyspace shop                  restore one keyspace\n  \
+    tinykv restore /mnt/backups --backup 20260131                restore the newest backup of that day\n  \
+    tinykv restore /mnt/backups --prefix user/ --to old-user/    restore some keys under a different prefix\n\n\
     Rerun the command to resume an interrupted restore. A restore is not atomic: readers see the keys as they arrive.")]
 pub(in crate::cli) struct RestoreArgs {
-    /// The folder with backups, or s3://BUCKET/PREFIX.
+    /// Directory or s3://BUCKET/PREFIX that contains the backups.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// The newest backup whose name begins so [default: the newest of all].
+    /// Restore the newest backup whose name starts with NAME [default: the newest backup].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Use a backup of this cluster, if the directory holds backups of several.
+    /// Restore a backup of the cluster with this ID. Use this if the location contains backups of
+    /// several clusters.
     #[arg(long, value_name = "ID")]
     cluster: Option<u64>,
     /// Restore only this keyspace [default: all keyspaces, or DEFAULT with --prefix or --to].
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
-    /// Only keys that begin with this.
+    /// Restore only keys with this prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     prefix: Option<Key>,
-    /// What they begin with then, instead of the prefix.
+    /// Restore the keys under this prefix, which replaces the one given with --prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     to: Option<Key>,
     /// Restore only keys that do not exist, and leave all existing keys unchanged.
     #[arg(long, conflicts_with = "overwrite")]
     only_missing: bool,
-    /// Make the keys exactly what they were: others are removed, other values replaced.
+    /// Make the restored key range match the backup exactly: replace changed values, and delete
+    /// keys that are not in the backup.
     #[arg(long)]
     overwrite: bool,
-    /// Overwrite without asking.
+    /// Skip the confirmation prompt for --overwrite.
     #[arg(long, requires = "overwrite")]
     yes: bool,
 }
@@ -76,7 +78,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     let name = manifest.head.name();
     warn_if_partial(global, &manifest.head);
     if args.overwrite {
-        confirm(args.yes, &format!("Replace what the cluster has by backup {name}?"))?;
+        confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
     }
     let done = block_on(async {
         let client = connect(global).await?;
@@ -112,7 +114,8 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
-/// Picks the backup to restore. It never guesses between clusters: the newest backup may be that of a rebuilt, empty cluster.
+/// Selects the backup to restore. If the backups come from several clusters, the user must choose
+/// one, because the newest backup may belong to a rebuilt, empty cluster.
 fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliError> {
     let Candidates { newest, unreadable, .. } = candidates;
     let cluster = match cluster {
@@ -122,7 +125,7 @@ fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliE
     let chosen =
         newest.into_iter().find(|backup| cluster.is_none_or(|id| id == backup.head.cluster.0));
     match (chosen, unreadable) {
-        // The unreadable backup may be the one that the user expects.
+        // Fail if a newer backup is unreadable, because it may be the one that the user expects.
         (Some(chosen), Some((name, error))) if chosen.head.name() < name => Err(error.into()),
         (Some(chosen), _) => Ok(chosen),
         (None, Some((_, error))) => Err(error.into()),
@@ -140,11 +143,11 @@ fn ask_for_cluster(newest: &[Manifest]) -> Result<u64, CliError> {
     };
     let clusters: Vec<String> = newest.iter().map(describe).collect();
     let question =
-        format!("The backups are of several clusters:\n  {}\nCluster id:", clusters.join("\n  "));
+        format!("Found backups of several clusters:\n  {}\nID of the cluster to restore:", clusters.join("\n  "));
     prompt(&question)?.and_then(|typed| typed.parse().ok()).ok_or_else(|| {
-        let message = format!("the backups are of several clusters: {}", clusters.join(", "));
+        let message = format!("found backups of several clusters: {}", clusters.join(", "));
         CliError::new(Code::InvalidRequest, message)
-            .with_cause("A rebuilt cluster has a new id, and its backups may be empty. Nothing was restored.")
+            .with_cause("A rebuilt cluster has a new ID, and its backups may be empty. Nothing was restored.")
             .with_remedy("choose one with --cluster ID or --backup NAME")
             .with_exit(Exit::Refused)
     })

@@ -1,4 +1,4 @@
-//! `tinykv backup verify`.
+//! `tinykv backup verify`: reads backups in full and reports corrupt files.
 
 use std::{
     io::{self, Write as _},
@@ -15,20 +15,20 @@ use super::{
     watched,
 };
 
-/// So many damaged files are named.
+/// The maximum number of corrupt files to report individually.
 const NAMED: usize = 20;
 
-/// Arguments of `tinykv backup verify`.
+/// Arguments for `tinykv backup verify`.
 #[derive(Debug, Args)]
 pub(super) struct VerifyArgs {
-    /// The folder, or s3://BUCKET/PREFIX.
+    /// Directory or s3://BUCKET/PREFIX that contains the backups.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Only this backup, or the newest one whose name begins so.
+    /// Verify only the newest backup whose name starts with NAME [default: all backups].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Remove what is damaged. The next backup writes damaged pieces anew, if the cluster still has their data; a backup whose
-    /// list of pieces is damaged is gone.
+    /// Delete corrupt files. The next backup rewrites corrupt chunks if the cluster still has their
+    /// data. A backup with a corrupt manifest is deleted.
     #[arg(long)]
     remove_damaged: bool,
 }
@@ -56,7 +56,7 @@ pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
 
 fn report(damage: &Damage) -> CliError {
     CliError::from(damage.what.clone())
-        .with_cause(format!("Needed by {}.", damage.backups.join(", ")))
+        .with_cause(format!("The file is required by these backups: {}.", damage.backups.join(", ")))
 }
 
 fn show(verified: &Verified, format: Format) -> String {

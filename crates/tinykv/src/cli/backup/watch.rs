@@ -1,4 +1,4 @@
-//! A line that says how far a backup or restore is.
+//! The progress bar for backup, verify and restore.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -11,10 +11,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{Global, output};
 
-/// How often the line is drawn.
+/// The interval between progress bar updates.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits for `work` and shows meanwhile how far it is, if somebody can see it.
+/// Awaits `work` while showing a progress bar on stderr. The bar is hidden with `--quiet`, or if
+/// stderr is not a terminal.
 pub(super) async fn watched<T>(
     global: &Global,
     what: &'static str,
@@ -25,7 +26,8 @@ pub(super) async fn watched<T>(
         return work.await;
     }
     let bar = ProgressBar::new(0).with_prefix(what);
-    // The template is a constant that parses; if it did not, indicatif's own would do.
+    // The template is a valid constant. If it failed to parse, indicatif's default style would be
+    // good enough.
     if let Ok(style) = ProgressStyle::with_template("{prefix} [{bar:30}] {percent:>3} % {msg}") {
         bar.set_style(style.progress_chars("=> "));
     }

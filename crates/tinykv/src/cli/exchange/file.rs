@@ -1,4 +1,4 @@
-//! The file that an export writes. One that is there stays as it is until the new one is whole.
+//! Atomic creation of export files. An existing file is replaced only once the new one is complete.
 
 use std::{
     fs::{self, File, Permissions},
@@ -9,20 +9,22 @@ use std::{
 
 use tempfile::{Builder, TempPath};
 
-/// A file that is to take the place of another one.
+/// A temporary file that replaces the destination on `commit`, and is deleted if dropped before
+/// that.
 pub(super) struct Replaced {
     written: TempPath,
     path: PathBuf,
 }
 
-/// Creates what is to be at `path`. A pipe, a device, or a file in a folder that takes no new ones, is written at once.
+/// Creates a temporary file that will replace `path`. If `path` is a pipe or a device, or its
+/// directory does not allow new files, opens `path` directly instead.
 pub(super) fn create(path: &Path) -> io::Result<(File, Option<Replaced>)> {
-    // Behind a link is the file that is meant.
+    // Resolve symlinks, so that the target is replaced and not the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let permissions = match fs::metadata(&path) {
         Ok(found) if !found.is_file() => return Ok((File::create(&path)?, None)),
         Ok(found) => found.permissions(),
-        // An export holds the users' data, so a new file is readable only by its owner.
+        // An export contains user data, so make a new file readable only by its owner.
         Err(_) => Permissions::from_mode(0o600),
     };
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -37,7 +39,7 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<Replaced>)> {
 }
 
 impl Replaced {
-    /// Everything is written.
+    /// Renames the temporary file to the destination. Call this after all data has been written.
     pub(super) fn done(self) -> io::Result<()> {
         Ok(self.written.persist(self.path)?)
     }
@@ -60,7 +62,7 @@ mod tests {
         out.write_all(b"half").unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"old");
         drop(replaced);
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "nothing is left of it");
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "the temporary file should have been deleted");
 
         let (mut out, replaced) = create(&link).unwrap();
         out.write_all(b"new").unwrap();
@@ -68,7 +70,7 @@ mod tests {
         assert_eq!(fs::read(&file).unwrap(), b"new");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert!(create(folder.path()).is_err(), "a folder is no file");
+        assert!(create(folder.path()).is_err(), "a directory should be rejected");
         assert!(create(Path::new("/dev/null")).unwrap().1.is_none());
     }
 }

@@ -1,7 +1,8 @@
-//! `tinykv import`: detects a file's encoding and format, validates its records, and writes them in batches.
+//! `tinykv import`: detects a file's encoding and format, validates its records, and writes them in
+//! batches.
 //!
-//! A file is never misread silently. Input that the import skips or transforms causes a warning. Input that is ambiguous stops
-//! the import with the line number and a remedy.
+//! The import never misreads a file silently. It warns whenever it skips or transforms input.
+//! Ambiguous input stops the import with the line number and a remedy.
 
 use std::{
     collections::BTreeMap,
@@ -24,39 +25,39 @@ use crate::cli::{
     output::{self, count, escape},
 };
 
-/// The longest record: the largest pair, with each byte written as a six-character escape.
+/// The maximum size of a record. It allows for the largest key-value pair with every byte written
+/// as a six-character escape.
 pub(super) const RECORD_BYTES_MAX: usize =
     6 * (limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX) + 1024;
 
-/// How much of the input is examined for its format and header.
+/// The number of leading bytes that are examined to detect the format and the header.
 const HEAD_BYTES: u64 = 64 << 10;
 
-/// The limits of one batch.
+/// The maximum number of pairs, and of bytes, in one write batch.
 const BATCH_PAIRS: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// The name of the optional column or field with a key's expiry time.
 pub(super) const EXPIRE_AT_MS: &str = "expire_at_ms";
 
-pub(super) const NOT_UTF8: &str = "the text is not UTF-8; save it as UTF-8, or name its encoding, such as --encoding windows-1252";
+pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or specify its encoding, such as --encoding windows-1252";
 
-/// Arguments of `tinykv import`.
+/// Arguments for `tinykv import`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
     tinykv import users.csv\n  \
     tinykv import --literal paths.csv\n  \
     tinykv scan -o json | tinykv import -e 10.0.0.9:2379\n\n\
-    JSON input is a sequence or an array of objects with the fields `key` and `value`, or `key_hex` and `value_hex` in the form \
-    0x…. CSV input has a header row with the columns `key` and `value`, in any order. Commas, semicolons, tabs or bars separate \
-    the cells, and cells may contain escapes such as \\n and \\x00. Both formats may have `expire_at_ms`, in Unix milliseconds. \
-    Existing keys are overwritten.")]
+    JSON input is a sequence or an array of objects with the fields `key` and `value`, or `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns `key` and `value`, in any order. The delimiter can be a comma, semicolon, tab or vertical bar, and cells may contain escapes such as \\n and \\x00. Both formats accept an optional expiry time `expire_at_ms`, in Unix milliseconds. Existing keys are overwritten.")]
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
     text: TextArgs,
-    /// Read backslashes in CSV cells as text. Do not use this on files that `tinykv export` wrote.
+    /// Treat backslashes in CSV cells as literal text instead of escapes. Do not use this on files
+    /// written by `tinykv export`.
     #[arg(long)]
     literal: bool,
-    /// The file's encoding, such as windows-1252 [default: UTF-8, or UTF-16 with a byte order mark].
+    /// Character encoding of the file, such as windows-1252 [default: UTF-8, or UTF-16 with a byte
+    /// order mark].
     #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     encoding: Option<&'static Encoding>,
 }
@@ -66,9 +67,10 @@ fn parse_encoding(label: &str) -> Result<&'static Encoding, &'static str> {
         .ok_or("unknown encoding; try utf-8, utf-16le, windows-1252 or shift_jis")
 }
 
-/// Reads the pairs of one format.
+/// A reader that yields key-value pairs from one input format.
 pub(super) trait Records {
-    /// The next pair and the line on which it starts. The caller stops at the first error.
+    /// Returns the next pair and the line on which it starts. The caller must stop at the first
+    /// error.
     fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord>;
 }
 
@@ -91,7 +93,8 @@ impl BadRecord {
 pub(super) struct Warnings(pub(super) Vec<(u64, String)>);
 
 impl Warnings {
-    /// Bounds memory and output if every record has fields with new names.
+    /// The maximum number of distinct warnings. This bounds memory and output if every record has
+    /// new unknown fields.
     const MAX: usize = 32;
 
     pub(super) fn add(&mut self, line: u64, text: &str) {
@@ -141,7 +144,7 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
     imported?.map_err(|BadRecord { line, reason, code }| {
         CliError::new(code, format!("{name}:{line}: {reason}"))
             .with_cause(format!("The import stopped at this line, and wrote {} before it.", count(written, "key")))
-            .with_remedy("correct the input and rerun the command; it overwrites the keys that it has written")
+            .with_remedy("correct the input and rerun the command; keys that were already imported are overwritten")
     })?;
     Ok(writeln!(io::stdout().lock(), "{} imported", count(written, "key"))?)
 }
@@ -155,7 +158,8 @@ pub(super) fn open<'a>(
     warnings: &mut Warnings,
 ) -> Result<Box<dyn Records + 'a>, BadRecord> {
     let mut decoder = DecodeReaderBytesBuilder::new();
-    // A decoder would replace invalid UTF-8, which the readers must see and reject.
+    // Bypass the decoder for UTF-8. It would replace invalid sequences, which the readers must see
+    // in order to reject them.
     let encoding = encoding.filter(|encoding| *encoding != encoding_rs::UTF_8);
     let mut input = decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).build(input);
     let mut head = Vec::new();
@@ -195,7 +199,8 @@ fn buffered(head: Vec<u8>, rest: impl Read) -> impl BufRead {
 /// Parses an expiry time. An empty string means that the key never expires.
 pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim();
-    // Data frames write an integer column with gaps as floating-point numbers.
+    // Data frame libraries such as pandas write an integer column with missing values as floats, so
+    // accept a fraction of zero.
     let digits =
         text.split_once('.').filter(|(_, fraction)| fraction.bytes().all(|digit| digit == b'0'));
     match digits.map_or(text, |(digits, _)| digits).parse() {
@@ -211,14 +216,15 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
     }
 }
 
-/// The start of a piece of input, quoted and safe to print.
+/// Returns the first 60 characters of `text`, quoted and escaped for use in a message.
 pub(super) fn excerpt(text: &str) -> String {
     let start: String = text.chars().take(60).collect();
     let more = if start.len() < text.len() { "…" } else { "" };
     format!("\"{}{more}\"", escape(start.as_bytes()))
 }
 
-/// What the cluster accepts. Checking it here gives the error a line number.
+/// The cluster's limits on keys, values and TTLs. The import checks them itself, so that errors
+/// include a line number.
 #[derive(Clone, Copy)]
 struct Limits {
     api: ApiMode,
@@ -229,7 +235,7 @@ struct Limits {
 impl Limits {
     fn check(self, line: u64, pair: &LastingPair) -> Result<(), BadRecord> {
         let too_long = |what: &str, bytes: usize, max: usize| {
-            format!("the {what} has {bytes} bytes, and the limit is {max}")
+            format!("the {what} is {bytes} bytes long, which exceeds the limit of {max}")
         };
         // The keyspace prefix counts towards the limit.
         let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
@@ -254,7 +260,8 @@ impl Limits {
     }
 }
 
-/// Reads records until the batch is full or the input ends. The last value of a key wins.
+/// Reads records until the batch is full or the input ends. If a key occurs more than once, the
+/// last value wins.
 fn fill(
     batch: &mut BTreeMap<Bytes, LastingPair>,
     records: &mut dyn Records,
@@ -268,7 +275,7 @@ fn fill(
         if pair.expire_at_ms.is_some_and(|at| at <= limits.now_ms) {
             warnings.add(
                 line,
-                "keys whose expire_at_ms (Unix milliseconds) is in the past expire at once",
+                "keys whose expire_at_ms (Unix milliseconds) is in the past expire immediately",
             );
         }
         bytes += pair.key.len() + pair.value.len();
@@ -281,7 +288,7 @@ fn fill(
 pub(super) mod tests {
     use super::*;
 
-    /// The pairs of `text`, its warnings, and the error that ended it.
+    /// Parses `text`, and returns its pairs, its warnings and the first error, if any.
     pub(in super::super) fn read(
         text: &[u8],
         options: csv::Options,
@@ -301,12 +308,13 @@ pub(super) mod tests {
         LastingPair { key, value, expire_at_ms: None }
     }
 
-    /// Asserts that each text fails at its line, with a reason that contains the words.
+    /// Asserts that each input fails on the given line, with a reason that contains the given
+    /// substring.
     pub(in super::super) fn assert_rejected(cases: &[(&[u8], u64, &str)]) {
         for (text, line, words) in cases {
             let shown = escape(text);
             let bad =
-                read(text, csv::Options::default()).2.unwrap_or_else(|| panic!("accepted {shown}"));
+                read(text, csv::Options::default()).2.unwrap_or_else(|| panic!("invalid input was accepted: {shown}"));
             assert!(bad.line == *line && bad.reason.contains(words), "{shown}: {bad:?}");
         }
     }

@@ -1,4 +1,5 @@
-//! Pairs as JSON objects. An export has one object per line. An import also accepts arrays and pretty-printed objects.
+//! The JSON format for export and import. An export has one object per line. An import also accepts
+//! arrays and pretty-printed objects.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +28,8 @@ pub(super) fn write(out: &mut impl Write, pair: &LastingPair) -> io::Result<()> 
     writeln!(out, "{}", Value::Object(object))
 }
 
-/// The pairs of a JSON file. It holds one object in memory at a time, even within an array.
+/// A streaming reader for the pairs in a JSON file. It holds one object in memory at a time, even
+/// within an array.
 pub(super) struct Objects<R> {
     input: R,
     line: u64,
@@ -70,7 +72,8 @@ impl<R: BufRead> Objects<R> {
         }
     }
 
-    /// Reads up to the brace that closes the object. For invalid JSON it returns enough text for the parser to find the error.
+    /// Reads through the brace that closes the current object. For invalid JSON, returns enough
+    /// text for the parser to report the error.
     fn object(&mut self) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);
@@ -96,7 +99,7 @@ impl<R: BufRead> Objects<R> {
             }
             if RECORD_BYTES_MAX < text.len() {
                 return Err(io::Error::other(
-                    "the object is larger than the largest pair; is a brace missing?",
+                    "the object exceeds the maximum record size; is a brace missing?",
                 ));
             }
         }
@@ -113,7 +116,7 @@ impl<R: BufRead> Records for Objects<R> {
         self.line += text.iter().filter(|&&byte| byte == b'\n').count() as u64;
         let text = str::from_utf8(&text).map_err(|_| BadRecord::new(line, NOT_UTF8))?;
         let fields = serde_json::from_str(text).map_err(|error| {
-            // The parser's position is relative to the object.
+            // Strip the parser's position, which is relative to the object and not to the file.
             let message = error.to_string();
             let message =
                 message.rsplit_once(" at line ").map_or(&*message, |(message, _)| message);
@@ -168,7 +171,7 @@ fn parse(
     Ok(LastingPair { key, value, expire_at_ms })
 }
 
-/// The text of a string, or a number or boolean exactly as the file spells it.
+/// Returns the content of a JSON string, or the literal text of a number or boolean.
 fn scalar(name: &str, json: &RawValue) -> Result<String, String> {
     match json.get().as_bytes() {
         [b'"', ..] => serde_json::from_str(json.get())

@@ -1,6 +1,7 @@
-//! `tinykv export` and `tinykv import`: pairs as text that people and other programs read and write.
+//! `tinykv export` and `tinykv import`: transfer key-value pairs as JSON Lines or CSV.
 //!
-//! What was exported can be imported again, byte for byte. For everything that a cluster has there is `tinykv backup`.
+//! Importing an export reproduces the keys and values byte for byte. To copy a whole cluster, use
+//! `tinykv backup` instead.
 
 mod csv;
 mod file;
@@ -24,22 +25,24 @@ use super::{
 
 pub(super) use import::{ImportArgs, import};
 
-/// How pairs look as text.
+/// A file format for export and import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum TextFormat {
     /// One JSON object per line, as `tinykv scan -o json` prints them. Import also reads a JSON array.
     Jsonl,
-    /// Rows for spreadsheets.
+    /// Comma-separated values with a header row, for spreadsheets.
     Csv,
 }
 
-/// What export and import have in common.
+/// Arguments shared by `tinykv export` and `tinykv import`.
 #[derive(Debug, Args)]
 struct TextArgs {
-    /// The file; - or nothing: standard output, or standard input.
+    /// File to export to or import from. If it is omitted or -, standard output or standard input
+    /// is used.
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The file's format [default: csv for a name that ends in .csv; otherwise export writes jsonl, and import detects it].
+    /// File format [default: csv if the file name ends in .csv; otherwise export writes jsonl, and
+    /// import detects the format].
     #[arg(long, value_enum)]
     format: Option<TextFormat>,
     #[command(flatten)]
@@ -47,12 +50,12 @@ struct TextArgs {
 }
 
 impl TextArgs {
-    /// `None`: a standard stream.
+    /// Returns the file path, or `None` for stdin or stdout.
     fn file(&self) -> Option<&Path> {
         self.file.as_deref().filter(|file| *file != Path::new("-"))
     }
 
-    /// The format that the options or the file's name ask for.
+    /// Returns the format selected by `--format` or by the file extension, if any.
     fn format(&self) -> Option<TextFormat> {
         let extension = self.file().and_then(Path::extension);
         let is_csv = extension.is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
@@ -60,16 +63,16 @@ impl TextArgs {
     }
 }
 
-/// Arguments of `tinykv export`.
+/// Arguments for `tinykv export`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
     tinykv export users.csv --prefix user/\n  \
     tinykv export | jq .key\n\n\
-    Transactional data are those of one moment, raw data region by region.")]
+    Transactional data is exported as a consistent snapshot at a single timestamp. Raw data is read one region at a time, so it is not a snapshot.")]
 pub(super) struct ExportArgs {
     #[command(flatten)]
     text: TextArgs,
-    /// Only keys that begin with this.
+    /// Export only keys with this prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     prefix: Option<Key>,
 }
@@ -81,7 +84,7 @@ async fn space(client: &client::Client, args: &SpaceArgs) -> Result<Space, CliEr
     })
 }
 
-/// Where exported pairs go.
+/// The writer for exported pairs, by format.
 enum Sink {
     Jsonl(BufWriter<Box<dyn Write>>),
     Csv(Box<csv::Writer<Box<dyn Write>>>),
@@ -132,6 +135,6 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
 
 fn at(path: &Path, error: &io::Error) -> CliError {
     CliError::new(Code::InvalidRequest, format!("{}: {error}", path.display()))
-        .with_cause("The file can't be opened.")
-        .with_remedy("check its name, and that you may read and write it")
+        .with_cause("The file could not be opened.")
+        .with_remedy("check the file's path and permissions")
 }

@@ -1,32 +1,36 @@
-//! Keeps a store within its `memory.limit`: while it comes near, what it frees goes back to the system at once.
+//! Helps keep a store within `memory.limit` by telling the allocator when memory is under pressure.
 //!
-//! An allocator keeps freed memory for a while, since it is quicker to use it again than to ask for more. It belongs to the
-//! program and not to this library, so the program says how its own is told.
+//! An allocator normally caches freed memory, because reusing it is faster than requesting more
+//! from the OS. Under pressure, it should return freed memory immediately. The binary chooses the
+//! allocator, not this library, so the binary registers a hook that notifies it.
 
 use std::{convert::Infallible, sync::OnceLock, time::Duration};
 
 use rustix::thread::disable_transparent_huge_pages;
 use server::{config::ByteSize, resident_bytes};
 
-/// With a limit below this memory is always short.
+/// With a limit below this size, the process is always treated as being under memory pressure.
 const SMALL: ByteSize = ByteSize::mib(512);
 
-/// How often it is looked how much there is.
+/// The interval between checks of the resident set size.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 static ALLOCATOR: OnceLock<fn(bool)> = OnceLock::new();
 
-/// Names what tells the allocator of this program whether memory is short. The first call counts.
+/// Registers the hook that tells the allocator when memory pressure starts (`true`) and ends
+/// (`false`). Only the first call has an effect.
 pub fn when_memory_is_short(tell: fn(bool)) {
     ALLOCATOR.get_or_init(|| tell);
 }
 
-/// Watches the memory of this process, whose stores may take `limit`.
+/// Monitors the process's resident set size against `limit`, and calls the hook whenever memory
+/// pressure starts or ends. Never returns.
 pub(super) async fn watch(limit: ByteSize) -> Infallible {
     server::limit_resident(limit);
     let Some(tell) = ALLOCATOR.get() else { return std::future::pending().await };
     if limit < SMALL {
-        // Of a huge page nothing goes back while a part of it is in use. Systems that don't know the call keep them.
+        // A huge page cannot be returned to the OS while any part of it is in use. Ignore the error
+        // on systems that do not support this call.
         let _ = disable_transparent_huge_pages(true);
     }
     let mut ticks = tokio::time::interval(INTERVAL);
@@ -41,7 +45,8 @@ pub(super) async fn watch(limit: ByteSize) -> Infallible {
     }
 }
 
-/// What is left has to last until the next look.
+/// Returns whether the process is under memory pressure. The threshold is 75% of the limit, which
+/// leaves headroom for allocations until the next check.
 fn is_short(limit: ByteSize, taken: u64) -> bool {
     limit < SMALL || limit.0 / 4 * 3 < taken
 }

@@ -1,4 +1,4 @@
-//! What a process says and writes when it starts, without starting one.
+//! Tests for the startup messages and the ready file. They do not start a server.
 
 use types::ClusterId;
 
@@ -60,7 +60,7 @@ fn the_ready_file_appears_whole_and_a_stale_one_goes() {
     remove_stale(&path).unwrap();
     write_ready_file(&path, "{}\n").unwrap();
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "{}\n");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "the temporary file is gone");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file should remain");
     remove_stale(&path).unwrap();
     assert!(!path.exists());
 
@@ -123,11 +123,11 @@ fn few_files_are_a_warning_and_too_few_an_error() {
     assert_eq!(judge(Some(1024), None).unwrap(), None);
     assert_eq!(
         judge(Some(256), Some(1024)).unwrap().unwrap(),
-        "the limit of open files raised 256 to 1024 (the hard limit)"
+        "the open-file limit was raised from 256 to 1024 (the hard limit)"
     );
     assert_eq!(
         judge(Some(256), Some(256)).unwrap().unwrap(),
-        "the limit of open files is 256 (the hard limit)"
+        "the open-file limit is 256 (the hard limit)"
     );
     assert_eq!(judge(Some(255), Some(255)).unwrap_err().code(), Some(Code::LowFileLimit));
 }
@@ -148,7 +148,7 @@ fn a_taken_port_says_who_has_it_and_which_flag_moves_ours() {
         "error[TK1004]: cannot listen on {addr}: in use by pid {} (",
         std::process::id()
     )));
-    assert!(text.contains("--addr 127.0.0.1:0, or: tinykv status"), "{text}");
+    assert!(text.contains("--addr 127.0.0.1:0, or run tinykv status"), "{text}");
 
     assert!(names("cannot listen on 127.0.0.1:2379: taken", "127.0.0.1:2379"));
     assert!(!names("cannot listen on 127.0.0.1:23790: taken", "127.0.0.1:2379"));

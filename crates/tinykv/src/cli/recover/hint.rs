@@ -1,4 +1,4 @@
-//! What `tinykv status` says when regions have lost their majority.
+//! The recovery advice that `tinykv status` prints for regions that have lost quorum.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use types::{PeerRole, StoreId};
 
 use super::super::output::count;
 
-/// For each region without a quorum on the stores of `present`: its voters on other stores, and whether these are all of its
-/// voters.
+/// Finds the regions that have no quorum on the stores in `present`. For each one, yields the
+/// stores of its missing voters, and whether all of its voters are missing.
 fn without_quorum<'a>(
     regions: &'a [RegionInfo],
     present: &'a BTreeSet<StoreId>,
@@ -21,7 +21,7 @@ fn without_quorum<'a>(
     })
 }
 
-/// The stores outside `present` whose absence leaves a region without a quorum.
+/// Returns the stores outside `present` that hold a voter of a region without a quorum.
 pub(in super::super) fn needed_stores(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,
@@ -29,7 +29,8 @@ pub(in super::super) fn needed_stores(
     without_quorum(regions, present).flat_map(|(gone, _)| gone).collect()
 }
 
-/// Advice for the regions that have no quorum on the stores of `present`. `None` if all regions have one.
+/// Returns recovery advice for the regions that have no quorum on the stores in `present`, or
+/// `None` if there are no such regions.
 pub(in super::super) fn lost_majorities(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,
@@ -39,17 +40,17 @@ pub(in super::super) fn lost_majorities(
     let regions_are = count(lost, "region");
     let what = match (lost, empty) {
         (0, _) => return None,
-        (_, 0) => format!("{regions_are} without a majority"),
-        _ if lost == empty => format!("{regions_are} without a majority, and with no replica left"),
-        _ => format!("{regions_are} without a majority, {empty} with no replica left"),
+        (_, 0) => format!("{regions_are} without a quorum"),
+        _ if lost == empty => format!("{regions_are} without a quorum, and with no replica left"),
+        _ => format!("{regions_are} without a quorum, {empty} with no replica left"),
     };
     let names: Vec<String> =
         needed_stores(regions, present).iter().map(ToString::to_string).collect();
-    let again = if empty == 0 { "again" } else { "again on its old data directory" };
-    // Recovery needs a store on which the regions can be recreated.
-    let first = if present.is_empty() { "start a new store, then run " } else { "" };
+    let again = if empty == 0 { "again" } else { "again with its original data directory" };
+    // Recovery needs at least one store to recreate the regions on.
+    let first = if present.is_empty() { "start a new store, then run " } else { "run " };
     Some(format!(
-        "{what}: start store {} {again}; only if that can never be: {first}tinykv recover regions --without-store {}",
+        "{what}: start store {} {again}; only if that is impossible, {first}tinykv recover regions --without-store {}",
         names.join(" or "),
         names.join(",")
     ))
@@ -77,10 +78,10 @@ mod tests {
         let advice = "start a new store, then run tinykv recover regions --without-store 1,2,3,4,5";
         assert!(said.ends_with(advice), "{said}");
         let said = lost_majorities(&regions, &present(&[2])).unwrap();
-        assert!(said.starts_with("2 regions without a majority, 1 with no replica left"), "{said}");
+        assert!(said.starts_with("2 regions without a quorum, 1 with no replica left"), "{said}");
         let said = lost_majorities(&regions, &present(&[1, 4, 5])).unwrap();
         assert!(
-            said.starts_with("1 region without a majority: start store 2 or 3 again"),
+            said.starts_with("1 region without a quorum: start store 2 or 3 again"),
             "{said}"
         );
         assert!(said.ends_with("--without-store 2,3"), "{said}");

@@ -1,7 +1,7 @@
-//! `tinykv recover`: for the nights on which more is lost than a cluster survives by itself.
+//! `tinykv recover`: disaster recovery for failures that a cluster cannot survive on its own.
 //!
-//! Each command collects what is left, says what it will do and what may be missing, and does nothing before somebody has
-//! said yes: at a terminal, or with `--yes`.
+//! Each subcommand collects the surviving state and prints a plan, including what may be lost. It
+//! changes nothing until the user confirms, either at the prompt or with `--yes`.
 
 mod hint;
 mod regions;
@@ -13,7 +13,7 @@ use super::{CliError, Global};
 
 pub(super) use hint::{lost_majorities, needed_stores};
 
-/// Arguments of `tinykv recover`.
+/// Arguments for `tinykv recover`.
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
     #[command(subcommand)]
@@ -22,9 +22,10 @@ pub(super) struct RecoverArgs {
 
 #[derive(Debug, Subcommand)]
 enum RecoverCommand {
-    /// Make a scheduler anew whose folder is lost, from what the stores know.
+    /// Rebuild a lost scheduler data directory from the metadata on the stores.
     Scheduler(scheduler::SchedulerArgs),
-    /// Bring regions back whose majority is lost for good, from what is left.
+    /// Recover regions that have permanently lost quorum, using their surviving replicas. May lose
+    /// data.
     Regions(regions::RegionsArgs),
 }
 

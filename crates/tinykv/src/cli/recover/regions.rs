@@ -1,4 +1,5 @@
-//! `tinykv recover regions`: shows what becomes of regions without their majority, and has the scheduler do it.
+//! `tinykv recover regions`: prints the recovery plan for regions that have lost quorum, and asks
+//! the scheduler to execute it.
 
 use std::{
     fmt::Write as _,
@@ -16,20 +17,19 @@ use super::{
     scheduler::range,
 };
 
-/// How often it is asked how far the scheduler is.
+/// The interval between polls of the recovery's progress.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Arguments of `tinykv recover regions`.
+/// Arguments for `tinykv recover regions`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Example:\n  \
     tinykv recover regions --without-store 2,3\n\n\
-    The last resort. A store that can be started again, or whose disk can be read, loses nothing: start it instead. Stores \
-    that are given up here are gone for good, and their data directories of no use any more.")]
+    This is a last resort, because it can lose acknowledged writes. If a store can be restarted or its disk is still readable, start that store instead, which loses nothing. The stores named here are removed permanently, and their data directories can never be used again.")]
 pub(super) struct RegionsArgs {
-    /// Ids of the stores that are lost for good, separated by commas.
+    /// Comma-separated IDs of the stores that are permanently lost.
     #[arg(long, value_name = "N", value_delimiter = ',', required = true)]
     without_store: Vec<u64>,
-    /// Do it without asking.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }
@@ -46,11 +46,12 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     };
     io::stdout().lock().write_all(plan.as_bytes())?;
     if let Some(alive) = outlook.alive.first() {
-        let message = format!("store {alive} is called lost, but it answers");
+        let message = format!("cannot recover without store {alive}: the store is still responding");
         return Err(CliError::new(Code::StoreAlive, message));
     }
-    confirm(args.yes, &format!("Give up {} for good?", stores(&without)))?;
-    // A connection belongs to the runtime that has made it.
+    confirm(args.yes, &format!("Permanently remove {} and recover the affected regions?", stores(&without)))?;
+    // Reconnect, because each `block_on` call has its own runtime and connections do not outlive
+    // it.
     let recovery =
         RegionsRecovery::new(&global.endpoints(), global.timeout, config::security(global)?)?;
     block_on(async {
@@ -60,7 +61,8 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     })
 }
 
-/// Says what is done until it is over. The scheduler does not depend on it.
+/// Prints the recovery's stages as they appear, skipping the first `before`, until the recovery
+/// finishes. The scheduler continues even if this command exits.
 async fn follow(recovery: &RegionsRecovery, before: usize) -> Result<(), CliError> {
     let mut said = before;
     loop {
@@ -85,11 +87,11 @@ fn stage_text(stage: &Stage) -> String {
     out
 }
 
-/// The plan for people.
+/// Formats the recovery plan as human-readable text.
 fn to_text(outlook: &Outlook, without: &[StoreId]) -> String {
     let Outlook { plan, silent, .. } = outlook;
     let mut out = format!(
-        "without {}: {} lost the majority, {} nothing, {} not touched\n",
+        "without {}: {} lost quorum, {} lost all replicas, {} unaffected\n",
         stores(without),
         count(plan.alone.len(), "region"),
         count(plan.empty.len(), "range"),
@@ -99,7 +101,7 @@ fn to_text(outlook: &Outlook, without: &[StoreId]) -> String {
         let (region, last) = (&alone.region, alone.last);
         let _ = writeln!(
             out,
-            "region {} {} goes on from store {}, log entry {} of term {}; what only {} had is missing",
+            "region {} {} recovers from store {} at log index {}, term {}; writes that reached only {} are lost",
             region.id,
             range(&region.range),
             alone.store,
@@ -111,23 +113,23 @@ fn to_text(outlook: &Outlook, without: &[StoreId]) -> String {
     for empty in &plan.empty {
         let keys = range(&empty.range);
         let _ =
-            writeln!(out, "! {keys} has no replica left: all its data are lost, it begins empty");
+            writeln!(out, "! {keys} has no replica left: all its data is lost, and the range is recreated empty");
     }
     for waiting in &plan.waiting {
         let _ = writeln!(
             out,
-            "! region {} waits for {}, which may have more of it",
+            "! region {} is waiting for {}, which may have newer data",
             waiting.region,
             stores(&waiting.stores)
         );
     }
     for (store, why) in silent {
-        let _ = writeln!(out, "! store {store} does not answer: {why}");
+        let _ = writeln!(out, "! store {store} is unreachable: {why}");
     }
     out
 }
 
-/// The plan for programs: one object.
+/// Formats the recovery plan as a single JSON object.
 fn to_json(outlook: &Outlook) -> String {
     let Outlook { plan, silent, alive } = outlook;
     let ids = |stores: &[StoreId]| stores.iter().map(|id| id.0).collect::<Vec<_>>();
@@ -156,7 +158,7 @@ fn to_json(outlook: &Outlook) -> String {
     format!("{plan}\n")
 }
 
-/// `store 4`, `stores 4 and 5`.
+/// Formats store IDs as a phrase, e.g. `store 4` or `stores 4 and 5`.
 fn stores(ids: &[StoreId]) -> String {
     let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
     match names.split_last() {

@@ -1,4 +1,5 @@
-//! `tinykv recover scheduler`: asks stores, shows what they know together, and writes the scheduler's folder.
+//! `tinykv recover scheduler`: collects metadata from the stores, prints the reconstructed cluster
+//! state, and writes a new scheduler data directory.
 
 use std::{
     io::{self, Write as _},
@@ -21,28 +22,28 @@ use super::super::{
     output::{Align, count, escape, table},
 };
 
-/// What no store knows.
+/// The scheduler state that cannot be recovered, because stores keep no copy of it.
 const UNKNOWN: &str =
-    "settings changed over HTTP, service safe points, and which stores were sent away or removed";
+    "settings changed over HTTP, service safe points, and which stores were decommissioned or removed";
 
-/// Arguments of `tinykv recover scheduler`.
+/// Arguments for `tinykv recover scheduler`.
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:\n  \
     tinykv recover scheduler --data sched --stores 10.0.0.1:20160,10.0.0.2:20160,10.0.0.3:20160\n  \
-    tinykv recover scheduler --data tinykv-data        a scheduler and its store in one directory, both stopped\n\n\
-    Ask every store that there is: what none of them tells is missing in the new scheduler. Stores that run go on with it \
-    when it listens where the old one did.")]
+    tinykv recover scheduler --data tinykv-data        for a stopped node that ran both a scheduler and a store\n\n\
+    Include every store, because the new scheduler gets only the metadata that these stores report. Running stores reconnect automatically if the new scheduler listens on the old scheduler's address.")]
 pub(super) struct SchedulerArgs {
-    /// Data directory of the scheduler [default: ./tinykv-data]. Stores in it that do not run are asked, too.
+    /// Data directory for the new scheduler [default: ./tinykv-data]. Any stopped stores in this
+    /// directory are read too.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Addresses of the stores that run, separated by commas.
+    /// Comma-separated addresses of the running stores.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     stores: Vec<String>,
-    /// Data directory of further stores that do not run; may be repeated.
+    /// Data directory of additional stopped stores to read. May be repeated.
     #[arg(long, value_name = "DIR")]
     store_data: Vec<PathBuf>,
-    /// Do it without asking.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }
@@ -66,8 +67,8 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     }
     let rebuilt = recovery::rebuild(&survivors).map_err(|error| {
         let error = CliError::new(Code::SchedulerLost, error.to_string())
-            .with_cause("A scheduler can only know what the stores of its cluster tell.")
-            .with_remedy("name every store of the one cluster: --stores HOST:PORT,HOST:PORT");
+            .with_cause("The scheduler can be rebuilt only from metadata reported by stores that all belong to the same cluster.")
+            .with_remedy("list all stores of the cluster, and no others, with --stores HOST:PORT,HOST:PORT");
         failures.iter().cloned().fold(error, CliError::and)
     })?;
     let plan = match global.output {
@@ -79,17 +80,18 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         let text = failure.to_text(global.color.stderr());
         io::stderr().lock().write_all(text.as_bytes())?;
     }
-    confirm(args.yes, &format!("Make {}/scheduler of this?", data.display()))?;
+    confirm(args.yes, &format!("Write the recovered scheduler state to {}/scheduler?", data.display()))?;
     recovery::write_scheduler(&data, rebuilt, replicas).map_err(failed)?;
     let data = data.display();
     writeln!(
         io::stderr().lock(),
-        "{data}/scheduler is ready. Start it where the old one listened: tinykv start --roles scheduler --data {data}"
+        "{data}/scheduler is ready. Start it on the old scheduler's address: tinykv start --roles scheduler --data {data}"
     )?;
     Ok(())
 }
 
-/// Asks the stores at `addresses`; returns what they know, and why others did not answer.
+/// Fetches metadata from the stores at `addresses`. Returns the responses, and an error for each
+/// store that did not respond.
 async fn ask(
     global: &Global,
     addresses: &[String],
@@ -112,13 +114,13 @@ fn failed(error: StartError) -> CliError {
 fn still_runs(error: StartError) -> CliError {
     match error.code() {
         Code::DataDirLocked => {
-            failed(error).with_remedy("the store runs: name its address with --stores HOST:PORT")
+            failed(error).with_remedy("the store is running; pass its address with --stores HOST:PORT")
         }
         _ => failed(error),
     }
 }
 
-/// The plan for people.
+/// Formats the recovery plan as human-readable text.
 fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     let kind = match rebuilt.seen.key_mode {
         Some(KeyMode::Raw) => " · raw data",
@@ -139,7 +141,7 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     };
     let known = rebuilt.stores.iter().map(|store| {
         let address = match store.address.as_str() {
-            "" => "says it when it starts",
+            "" => "unknown until the store starts",
             address => address,
         };
         vec![store.id.to_string(), held(store.id), address.to_owned()]
@@ -147,16 +149,16 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     let missing = rebuilt
         .missing
         .iter()
-        .map(|id| vec![id.to_string(), held(*id), "was not asked, or did not answer".to_owned()]);
+        .map(|id| vec![id.to_string(), held(*id), "not queried, or did not respond".to_owned()]);
     out += &table(&columns, known.chain(missing));
     for hole in &rebuilt.holes {
-        out += &format!("! no store that was asked has the keys {}\n", range(hole));
+        out += &format!("! no queried store has the key range {}\n", range(hole));
     }
-    out += &format!("! not known to any of {}: {UNKNOWN}\n", count(survivors.len(), "store"));
+    out += &format!("! cannot be recovered from the {}: {UNKNOWN}\n", count(survivors.len(), "store"));
     out
 }
 
-/// The plan for programs: one object.
+/// Formats the recovery plan as a single JSON object.
 fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     let asked: Vec<_> = survivors.iter().map(|survivor| survivor.inventory.store_id.0).collect();
     let missing: Vec<_> = rebuilt.missing.iter().map(|id| id.0).collect();
@@ -173,7 +175,7 @@ fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     format!("{plan}\n")
 }
 
-/// Keys in stored form.
+/// Formats a key range. The keys stay in their encoded form.
 pub(super) fn range(range: &KeyRange) -> String {
     match range.end.is_empty() {
         true => format!("[{}, end)", escape(&range.start)),

@@ -1,11 +1,13 @@
-//! The language of the shell: one command a line.
+//! The parser for shell commands. It turns one line of text into a [`Command`], and performs no
+//! I/O.
 //!
-//! A line is words between blanks. A word that begins with a quote ends with it: `"…"` with escapes (`\n`, `\x00`,
-//! `\"`), `'…'` exactly as it stands. In any other word quotes are ordinary characters, but blanks between two `"` do
-//! not end it, so that `put user/1 {"name":"ada l."}` means what it looks like. Bare keys may have escapes or be
-//! `0x…` as a whole, as on the command line; bare values are taken as they stand.
+//! A line consists of words separated by whitespace. A word that starts with a quote extends to the
+//! matching quote. `"…"` supports escapes (`\n`, `\x00`, `\"`), and `'…'` is taken literally.
 //!
-//! Pure: text in, [`Command`] out.
+//! In an unquoted word, quotes are ordinary characters, but whitespace between a pair of `"` does
+//! not end the word. This allows JSON values such as `put user/1 {"name":"ada l."}`. As on the
+//! command line, unquoted keys may contain escapes or be written in hexadecimal (`0x…`), and
+//! unquoted values are taken literally.
 
 use std::time::Duration;
 
@@ -18,70 +20,71 @@ use super::super::{
     output::{Format, parse_duration},
 };
 
-/// What a line asks for.
+/// A parsed shell command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    /// Read or write data.
+    /// Reads or writes data.
     Data(Op),
-    /// Show the region of a key.
+    /// Shows the region that contains a key.
     Region(Bytes),
-    /// Show the cluster.
+    /// Shows the cluster status.
     Status,
-    /// Show times, or do not; `None` toggles.
+    /// Turns command timing on or off. `None` toggles it.
     Time(Option<bool>),
-    /// Print results in another format.
+    /// Sets the output format.
     Out(Format),
-    /// Work on raw keys.
+    /// Switches to the raw API.
     Raw,
-    /// Work in transactions.
+    /// Switches to the transactional API.
     Txn,
-    /// Begin a transaction.
+    /// Begins a transaction.
     Begin(Locking),
-    /// Commit it.
+    /// Commits the open transaction.
     Commit,
-    /// Give it up.
+    /// Rolls back the open transaction.
     Rollback,
-    /// Show what can be typed.
+    /// Prints the help text.
     Help,
-    /// Leave.
+    /// Exits the shell.
     Quit,
 }
 
-/// First words, for completion.
+/// The command names, for tab completion.
 pub(super) const WORDS: [&str; 18] = [
     "get", "put", "delete", "scan", "cas", "ttl", "begin", "commit", "rollback", "\\region",
     "\\status", "\\time", "\\out", "\\raw", "\\txn", "\\help", "\\?", "\\q",
 ];
 
-/// What can be typed.
-pub(super) const HELP: &str = r#"get KEY                            print a value
-put KEY VALUE [ttl 10s]            set a key
-delete KEY                         remove a key
+/// The shell's help text.
+pub(super) const HELP: &str = r#"get KEY                            print the value of a key
+put KEY VALUE [ttl 10s]            set the value of a key
+delete KEY                         delete a key
 scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]
-                                   list keys in order (100 unless limited)
-cas KEY EXPECTED NEW [ttl 10s]     set a key if its value is EXPECTED
-cas absent KEY NEW [ttl 10s]       set a key if there is none
-ttl KEY                            how long a key lives
-\region KEY                        where a key is
-\status                            the cluster on one screen
-\time [on|off]                     show how long each command took
-\out table|json|plain              how results are printed
-begin [pessimistic]                begin a transaction: what follows is part of it
-commit  rollback                   write what it wrote, or nothing
-\raw  \txn                         work on raw keys, or in transactions
-\help  \?  \q                      this text; leave
+                                   list keys in order (default limit: 100)
+cas KEY EXPECTED NEW [ttl 10s]     set a key only if its value is EXPECTED
+cas absent KEY NEW [ttl 10s]       set a key only if it does not exist
+ttl KEY                            print the remaining time to live of a key
+\region KEY                        show the region that contains a key
+\status                            show the health of the cluster
+\time [on|off]                     show how long each command takes
+\out table|json|plain              set the output format
+begin [pessimistic]                begin a transaction
+commit  rollback                   commit or roll back the transaction
+\raw  \txn                         switch to the raw or the transactional API
+\help  \?                          show this help
+\q                                 exit the shell
 
-Words with blanks are quoted: "with \n, \x00 and \" escapes" or 'as it stands'.
-Keys may have escapes without quotes too, or be 0x… in hexadecimal.
+Quote arguments that contain spaces: "with \n, \x00 and \" escapes" or 'literally'.
+Unquoted keys may also contain escapes, or be written in hexadecimal as 0x….
 "#;
 
-/// How many pairs a scan shows unless it says otherwise.
+/// The default limit on the number of pairs that a scan prints.
 pub(super) const SCAN_LIMIT: usize = 100;
 
-/// Reads a line. `None`: nothing but blanks or a comment (`# …`).
+/// Parses a line. Returns `None` for a blank line or a comment (`# …`).
 ///
 /// # Errors
-/// Says what is wrong, in words for who typed it.
+/// Returns a message for the user if the line is not a valid command.
 pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
@@ -89,7 +92,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     }
     let mut words = Words(words(line)?.into());
     let Some(Word::Bare(first)) = words.0.pop_front() else {
-        return Err("a line begins with a command; \\? lists them".to_owned());
+        return Err("expected a command name; type \\? to list the commands".to_owned());
     };
     let command = match first.to_ascii_lowercase().as_str() {
         "get" => Command::Data(Op::Get { key: words.key("get KEY")?, bare: false }),
@@ -114,7 +117,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         "begin" => Command::Begin(match words.bare().as_deref() {
             None | Some("optimistic") => Locking::Optimistic,
             Some("pessimistic") => Locking::Pessimistic,
-            Some(other) => return Err(format!("\"{other}\": begin takes pessimistic or nothing")),
+            Some(other) => return Err(format!("invalid argument \"{other}\": begin takes optimistic or pessimistic")),
         }),
         "commit" => Command::Commit,
         "rollback" => Command::Rollback,
@@ -126,7 +129,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
             None => None,
             Some("on") => Some(true),
             Some("off") => Some(false),
-            Some(other) => return Err(format!("\"{other}\": \\time takes on or off")),
+            Some(other) => return Err(format!("invalid argument \"{other}\": \\time takes on or off")),
         }),
         "\\out" => Command::Out(match words.bare().as_deref() {
             Some("table") => Format::Table,
@@ -136,11 +139,11 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         }),
         "\\help" | "\\?" | "\\h" | "help" | "?" => Command::Help,
         "\\q" | "\\quit" | "quit" | "exit" => Command::Quit,
-        _ => return Err(format!("unknown command \"{first}\"; \\? lists them")),
+        _ => return Err(format!("unknown command \"{first}\"; type \\? to list the commands")),
     };
     match words.0.front() {
         None => Ok(Some(command)),
-        Some(_) => Err(format!("too many words for {first}; a word with blanks is quoted: '…'")),
+        Some(_) => Err(format!("too many arguments for {first}; quote any argument that contains spaces: '…'")),
     }
 }
 
@@ -151,7 +154,7 @@ fn scan(words: &mut Words) -> Result<Op, String> {
     while !words.0.is_empty() {
         if words.take_option("limit") {
             let number = words.bare().unwrap_or_default();
-            limit = number.parse().map_err(|_| format!("\"{number}\" is no number: limit N"))?;
+            limit = number.parse().map_err(|_| format!("invalid limit \"{number}\": expected a number"))?;
         } else if words.take_option("prefix") {
             prefix = Some(words.key("prefix KEY")?);
         } else if words.take_option("reverse") {
@@ -161,12 +164,12 @@ fn scan(words: &mut Words) -> Result<Op, String> {
         } else if bounds.len() < 2 {
             bounds.push(words.key(usage)?);
         } else {
-            return Err(format!("too many words: {usage}"));
+            return Err(format!("too many arguments; usage: {usage}"));
         }
     }
     let mut bounds = bounds.into_iter();
     let range = match (prefix, bounds.next()) {
-        (Some(_), Some(_)) => return Err("either prefix, or START and END".to_owned()),
+        (Some(_), Some(_)) => return Err("prefix cannot be combined with START or END".to_owned()),
         (Some(prefix), None) => prefix_range(prefix),
         (None, start) => {
             KeyRange { start: start.unwrap_or_default(), end: bounds.next().unwrap_or_default() }
@@ -175,16 +178,16 @@ fn scan(words: &mut Words) -> Result<Op, String> {
     Ok(Op::Scan { range, limit: Some(limit), direction, keys_only })
 }
 
-/// A word of a line.
+/// A token of a command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Word {
-    /// As it stands.
+    /// An unquoted word, exactly as typed.
     Bare(String),
-    /// What stood between quotes, decoded.
+    /// The decoded content of a quoted word.
     Quoted(Vec<u8>),
 }
 
-/// The words that are left.
+/// The words of a line that have not been consumed yet.
 struct Words(std::collections::VecDeque<Word>);
 
 impl Words {
@@ -192,7 +195,7 @@ impl Words {
         match self.0.pop_front() {
             Some(Word::Bare(word)) => Ok(typed::bytes::key(&word)?.into()),
             Some(Word::Quoted(bytes)) => Ok(bytes.into()),
-            None => Err(format!("a key is missing: {usage}")),
+            None => Err(format!("missing key; usage: {usage}")),
         }
     }
 
@@ -200,7 +203,7 @@ impl Words {
         match self.0.pop_front() {
             Some(Word::Bare(word)) => Ok(word.into()),
             Some(Word::Quoted(bytes)) => Ok(bytes.into()),
-            None => Err(format!("a value is missing: {usage}")),
+            None => Err(format!("missing value; usage: {usage}")),
         }
     }
 
@@ -211,7 +214,8 @@ impl Words {
         }
     }
 
-    /// Whether an option comes next; with or without dashes, never in quotes.
+    /// Returns whether the next word is the option `name`, with or without a leading `--`. A quoted
+    /// word is never an option.
     fn option(&self, name: &str) -> bool {
         matches!(self.0.front(), Some(Word::Bare(word)) if word.trim_start_matches("--") == name)
     }
@@ -232,7 +236,7 @@ impl Words {
     }
 }
 
-/// Splits a line.
+/// Splits a line into words.
 fn words(line: &str) -> Result<Vec<Word>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -244,7 +248,7 @@ fn words(line: &str) -> Result<Vec<Word>, String> {
                     '"' => closing(inner),
                     _ => inner.find('\''),
                 };
-                let end = end.ok_or_else(|| format!("{first} is not closed"))?;
+                let end = end.ok_or_else(|| format!("missing closing quote ({first})"))?;
                 words.push(Word::Quoted(match first {
                     '"' => typed::bytes::unescape(&inner[..end])?,
                     _ => inner.as_bytes()[..end].to_vec(),
@@ -252,20 +256,20 @@ fn words(line: &str) -> Result<Vec<Word>, String> {
                 &inner[end + 1..]
             }
             _ => {
-                let end = bare_end(rest).ok_or("\" is not closed")?;
+                let end = bare_end(rest).ok_or("missing closing quote (\")")?;
                 words.push(Word::Bare(rest[..end].to_owned()));
                 &rest[end..]
             }
         };
         if !after.is_empty() && !after.starts_with(char::is_whitespace) {
-            return Err("a blank must follow a closing quote".to_owned());
+            return Err("expected a space after the closing quote".to_owned());
         }
         rest = after.trim_start();
     }
     Ok(words)
 }
 
-/// Where the `"` is that closes a word; `\"` does not.
+/// Returns the offset of the first unescaped `"` in `text`.
 fn closing(text: &str) -> Option<usize> {
     let mut escaped = false;
     text.char_indices().find_map(|(at, c)| {
@@ -275,7 +279,8 @@ fn closing(text: &str) -> Option<usize> {
     })
 }
 
-/// Where a bare word ends: at the first blank that is not between two `"`.
+/// Returns the end offset of an unquoted word, which is the first whitespace outside a pair of `"`.
+/// Returns `None` if a `"` is not closed.
 fn bare_end(text: &str) -> Option<usize> {
     let (mut inside, mut escaped) = (false, false);
     for (at, c) in text.char_indices() {
@@ -322,12 +327,12 @@ mod tests {
         assert_eq!(
             put(r"put a\x00b c\n"),
             ("a\0b".into(), r"c\n".into()),
-            "keys have escapes, values have not"
+            "escapes should be decoded in keys but not in values"
         );
         assert_eq!(
             put(r#"put "0x41" 0x41"#),
             ("0x41".into(), "0x41".into()),
-            "quoted is not hexadecimal"
+            "a quoted key should not be parsed as hexadecimal"
         );
         assert_eq!(put("put 0x41 it's"), ("A".into(), "it's".into()));
         assert_eq!(put(r"put 'back\' slash\"), (r"back\".into(), r"slash\".into()));
@@ -357,8 +362,8 @@ mod tests {
         for word in WORDS {
             let tried =
                 ["", " a", " a b", " a b c", " json"].map(|rest| parse(&format!("{word}{rest}")));
-            assert!(tried.iter().any(Result::is_ok), "{word} is offered but not understood");
-            assert!(HELP.contains(word), "{word} is not explained");
+            assert!(tried.iter().any(Result::is_ok), "{word} is offered for completion but does not parse");
+            assert!(HELP.contains(word), "{word} is missing from the help text");
         }
     }
 

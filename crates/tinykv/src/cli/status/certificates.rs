@@ -5,29 +5,30 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::Serialize;
 use tls::{Certificate, Kind, Report, Urgency};
 
-/// At most this many holders of a certificate are named in one line.
+/// The maximum number of nodes to name in one message.
 const NAMED_MAX: usize = 3;
 
-/// The TLS setup of a cluster and of this command.
+/// The TLS reports of the cluster's nodes and of this command.
 #[derive(Clone, Debug, Default)]
 pub(in super::super) struct Reports {
-    /// `None` if this command uses no TLS.
+    /// The report for this command's own certificates, or `None` if it does not use TLS.
     pub(in super::super) own: Option<Report>,
-    /// The nodes that sent a report, each with a name such as `store 1`. Older versions send none.
+    /// The nodes' reports, each with a node name such as `store 1`. Nodes that run older versions
+    /// send no report.
     pub(in super::super) nodes: Vec<(String, Report)>,
 }
 
-/// Something that an operator should know about certificates.
+/// A certificate problem that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in super::super) struct Warning {
-    /// Whether the cluster has stopped accepting connections, or will within days.
+    /// Whether the problem already prevents connections to the cluster, or will within days.
     pub(in super::super) is_critical: bool,
     pub(in super::super) found: String,
-    /// `None` if `found` includes the fix.
+    /// The suggested remedy, or `None` if `found` already includes it.
     pub(in super::super) remedy: Option<&'static str>,
 }
 
-/// A certificate in the JSON form of `status`.
+/// A certificate entry in the JSON output of `tinykv status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Listed {
     kind: &'static str,
@@ -42,7 +43,7 @@ impl Reports {
         nodes.chain(self.own.iter().map(|report| ("this command", report)))
     }
 
-    /// Every certificate once, with the processes that report it.
+    /// Returns each distinct certificate, with the processes that report it.
     fn certificates(&self) -> BTreeMap<&Certificate, Vec<&str>> {
         let mut found = BTreeMap::<&Certificate, Vec<&str>>::new();
         for (holder, report) in self.all() {
@@ -50,7 +51,8 @@ impl Reports {
                 found.entry(certificate).or_default().push(holder);
             }
         }
-        // Nodes are each other's clients, and an operator may run commands with a node's certificate.
+        // Drop client entries that duplicate a node certificate. Nodes connect to each other as
+        // clients, and an operator may run commands with a node's certificate.
         let nodes: Vec<_> = found.keys().copied().filter(|one| one.kind == Kind::Node).collect();
         let own = self.own.iter().flat_map(|report| &report.certificates);
         found.retain(|&one, _| {
@@ -73,12 +75,13 @@ impl Reports {
         self.certificates().into_iter().map(listed).collect()
     }
 
-    /// The certificate that expires first.
+    /// Returns the certificate that expires first.
     pub(in super::super) fn first_to_expire(&self) -> Option<&Certificate> {
         self.certificates().into_keys().min_by_key(|certificate| certificate.not_after)
     }
 
-    /// Expiring, expired and defective certificates at `now`, a time since the Unix epoch.
+    /// Returns warnings for expiring, expired and defective certificates. `now` is the time since
+    /// the Unix epoch.
     pub(in super::super) fn warnings(&self, now: Duration) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for (certificate, holders) in self.certificates() {
@@ -103,7 +106,8 @@ impl Reports {
                 defects.entry(defect).or_default().push(holder);
             }
         }
-        // A defect may be harmless: a single node, for example, never dials another one.
+        // Defects are not critical, because they may be harmless. For example, a single node never
+        // connects to another node.
         warnings.extend(defects.into_iter().map(|(defect, holders)| Warning {
             is_critical: false,
             found: format!("{}: {defect}", named(&holders)),
@@ -112,12 +116,12 @@ impl Reports {
         warnings
     }
 
-    /// Whether all nodes enforce roles. `None` if no node has reported.
+    /// Returns whether all nodes enforce roles, or `None` if no node sent a report.
     pub(super) fn enforce_roles(&self) -> Option<bool> {
         self.nodes.iter().map(|(_, report)| report.enforces_roles).min()
     }
 
-    /// Names the nodes that have no roles file.
+    /// Returns a warning that lists the nodes without a roles file, if there are any.
     pub(in super::super) fn roles_warning(&self) -> Option<Warning> {
         let open = self.nodes.iter().filter(|(_, report)| !report.enforces_roles);
         let open: Vec<&str> = open.map(|(node, _)| node.as_str()).collect();

@@ -1,4 +1,5 @@
-//! What the scheduler knows of a cluster, and which stores answer here.
+//! Gathers the scheduler's view of the cluster, and probes which nodes are reachable from this
+//! machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,63 +21,67 @@ use super::{
     Reports,
 };
 
-/// Regions of one question to the scheduler.
+/// The number of regions to fetch from the scheduler per request.
 const REGIONS_PAGE: usize = 1024;
 
-/// A store is silent after three heartbeats of 10 s that did not come.
+/// A store counts as disconnected once it has missed three heartbeats, which are sent every 10 s.
 const SILENT_AFTER_MS: u64 = 30_000;
 
-/// What is known of a cluster at a moment.
+/// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
 pub(in super::super) struct Facts {
     pub(in super::super) cluster_id: u64,
     pub(in super::super) state: ClusterState,
     pub(in super::super) members: Vec<MemberInfo>,
-    /// The ids of the scheduler members that do not vote.
+    /// The IDs of the scheduler members that do not vote.
     pub(in super::super) learners: Vec<u64>,
-    /// Members of the scheduler that do not answer this machine, and why not.
+    /// The scheduler members that this machine cannot reach, with the reason.
     pub(in super::super) away: BTreeMap<u64, String>,
-    /// Whether there are timestamps. Without them transactions wait.
+    /// Whether the scheduler returned a timestamp. Transactions block until it does.
     pub(in super::super) gives_timestamps: bool,
-    /// The time of timestamps, by which heartbeats are stamped; of this machine, if there are none.
+    /// The current time according to the TSO, whose clock also stamps heartbeats. Falls back to the
+    /// local clock if the TSO is unavailable.
     pub(in super::super) now_ms: u64,
-    /// How many replicas a region should have.
+    /// The configured number of replicas per region.
     pub(in super::super) replicas: usize,
-    /// `None` if the scheduler is older than levels.
+    /// The feature levels, or `None` if the scheduler's version predates them.
     pub(in super::super) levels: Option<FeatureLevels>,
     pub(in super::super) stores: Vec<(StoreInfo, StoreStats)>,
-    /// The program that each store runs.
+    /// The name and version of the binary that each store runs.
     pub(in super::super) programs: BTreeMap<StoreId, String>,
-    /// Stores that do not answer this machine, and why not.
+    /// The stores that this machine cannot reach, with the reason.
     pub(in super::super) unreached: BTreeMap<StoreId, String>,
-    /// What keeps stores that were sent away from leaving, in the scheduler's words.
+    /// The stores whose decommission is blocked, with the reason that the scheduler reports.
     pub(in super::super) obstacles: Vec<(StoreId, String)>,
-    /// Ports on a network that take plain text.
+    /// The non-loopback addresses that accept plaintext connections.
     pub(in super::super) open: Vec<String>,
-    /// All regions, in the order of their keys.
+    /// All regions, in key order.
     pub(in super::super) regions: Vec<RegionInfo>,
-    /// The scheduler's `schedule.max-store-down-time`. `None` if it could not be read.
+    /// The scheduler's `schedule.max-store-down-time` setting, or `None` if it could not be
+    /// fetched.
     pub(in super::super) down_after: Option<Duration>,
-    /// The GC barriers, or why they could not be listed.
+    /// The GC barriers, or the error from listing them.
     pub(in super::super) barriers: Result<Vec<Barrier>, String>,
     pub(in super::super) tls: Reports,
 }
 
 impl Facts {
-    /// Asks the scheduler for everything, and every store whether it is there.
+    /// Fetches the cluster's state from the scheduler, and probes every store and scheduler member.
     pub(in super::super) async fn ask(global: &Global, client: &Client) -> Result<Facts, CliError> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
         let learners = client.learning_members().await?;
         let away = client.unreached_members(&members).await;
-        // A scheduler that was restarted may be waiting for stores that are away.
+        // Tolerate a failure here. After a restart, the scheduler may withhold timestamps while it
+        // waits for stores that are down.
         let timestamp = client.timestamp().await.ok();
         let now_ms = timestamp.map_or_else(|| RealClock::new().wall_ms(), TimeStamp::physical_ms);
         let replicas = client.max_peer_count().await?;
         let infos = client.stores().await?;
         let mut unreached = client.unreached(&infos).await;
         unreached.extend(replaced(&infos));
-        // A single scheduler may advertise an address that this machine cannot dial, so it is asked at the endpoint.
+        // A single scheduler may advertise an address that this machine cannot reach, so contact it
+        // at the configured endpoint.
         let schedulers = members.iter().filter(|member| !away.contains_key(&member.id));
         let schedulers = schedulers.filter_map(|member| {
             let urls =
@@ -123,17 +128,18 @@ impl Facts {
         })
     }
 
-    /// How long a store has not been heard of; `None` if it never was, because it has only just joined.
+    /// Returns the time since the store's last heartbeat, or `None` if it has not sent one yet,
+    /// e.g. because it just joined.
     pub(in super::super) fn silence_ms(&self, store: &StoreInfo) -> Option<u64> {
         (store.last_heartbeat_ms > 0).then(|| self.now_ms.saturating_sub(store.last_heartbeat_ms))
     }
 
-    /// Whether a store should have been heard of.
+    /// Returns whether the store's heartbeat is overdue.
     pub(in super::super) fn is_silent(&self, store: &StoreInfo) -> bool {
         self.silence_ms(store).is_some_and(|silence| SILENT_AFTER_MS <= silence)
     }
 
-    /// The stores that are heard of by the scheduler.
+    /// Returns the stores that are neither tombstones nor disconnected.
     pub(in super::super) fn heard(&self) -> BTreeSet<StoreId> {
         let stores = self.stores.iter().map(|(store, _)| store);
         let is_heard =
@@ -141,8 +147,11 @@ impl Facts {
         stores.filter(is_heard).map(|store| store.id).collect()
     }
 
-    /// The stores that are not known to be lost. A store is lost if it is silent, or if a new store has its address. A
-    /// scheduler forgets heartbeats when it restarts, so a store is also lost if it has sent none and is unreachable.
+    /// Returns the stores that are not known to be lost.
+    ///
+    /// A store is lost if it is disconnected, or if a newer store has taken over its address. The
+    /// scheduler forgets heartbeats when it restarts, so a store is also lost if it has no recorded
+    /// heartbeat and is unreachable.
     pub(in super::super) fn surviving(&self) -> BTreeSet<StoreId> {
         let stores: Vec<StoreInfo> = self.stores.iter().map(|(store, _)| store.clone()).collect();
         let replaced = replaced(&stores);
@@ -156,7 +165,8 @@ impl Facts {
         surviving
     }
 
-    /// The stores that are there for clients: the scheduler hears of them, and they answer here.
+    /// Returns the stores that clients can use: those that send heartbeats and are reachable from
+    /// this machine.
     pub(in super::super) fn present(&self) -> BTreeSet<StoreId> {
         let mut present = self.heard();
         present.retain(|store| !self.unreached.contains_key(store));
@@ -164,7 +174,8 @@ impl Facts {
     }
 }
 
-/// The TLS reports of this command and of `nodes`, which are pairs of name and address.
+/// Collects the TLS reports of this command and of `nodes`, which are given as `(name, address)`
+/// pairs.
 async fn tls_reports(client: &Client, nodes: Vec<(String, String)>) -> Reports {
     let (names, addresses): (Vec<_>, Vec<_>) = nodes.into_iter().unzip();
     let reports = names.into_iter().zip(client.tls_reports(&addresses).await);
@@ -177,15 +188,16 @@ async fn max_store_down_time(global: &Global) -> Option<Duration> {
     typed::duration(settings["max-store-down-time"].as_str()?).ok()
 }
 
-/// What keeps a store from leaving.
+/// Returns the reason that the store's decommission is blocked, if it is.
 async fn obstacle(global: &Global, store: StoreId) -> Option<String> {
     match pd::ask(global, Method::Get, &format!("store/{store}")).await {
         Ok(shown) => shown["status"]["removal_obstacle"].as_str().map(str::to_owned),
-        Err(error) => Some(format!("whether store {store} can leave is not known: {error}")),
+        Err(error) => Some(format!("cannot get the decommission status of store {store}: {error}")),
     }
 }
 
-/// Stores at whose address a newer one answers: their machines have lost their disks.
+/// Returns the stores whose address a newer store has taken over, with a description. This happens
+/// when a machine loses its disk and rejoins as a new store.
 fn replaced(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
     let there = stores.iter().filter(|store| store.state != StoreState::Tombstone);
     let mut newest = BTreeMap::<&str, StoreId>::new();
@@ -195,11 +207,11 @@ fn replaced(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
     }
     let newer = |store: &StoreInfo| newest.get(&*store.address).filter(|newer| store.id < **newer);
     there
-        .filter_map(|store| Some((store.id, format!("store {} is there now", newer(store)?))))
+        .filter_map(|store| Some((store.id, format!("store {} now uses this address", newer(store)?))))
         .collect()
 }
 
-/// All regions of the cluster, in the order of their keys.
+/// Fetches all regions from the scheduler, in key order.
 async fn all_regions(client: &Client) -> Result<Vec<RegionInfo>, CliError> {
     let mut regions = Vec::new();
     let mut start = Bytes::new();

@@ -1,7 +1,7 @@
-//! From facts to findings: which keys can be read and written, what is wrong, and what is worth knowing.
+//! Evaluates cluster health from the gathered facts: availability, problems and notes.
 //!
-//! A region serves if a store leads it that is there, and if more than half of its voters are on such stores. A store that
-//! is not there is one that the scheduler has not heard of for a while, or that does not answer.
+//! A region is available if its leader and a majority of its voters are on available stores. A
+//! store is unavailable if its heartbeat is overdue or if this machine cannot reach it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,16 +20,17 @@ use super::{
     machines::Machines,
 };
 
-/// Below this share of free disk a store is named.
+/// A store is reported as low on disk space if the free fraction of its disk is below this value.
 const LOW_DISK: f64 = 0.05;
 
-/// How many regions each store holds and leads.
+/// The number of replicas and the number of leaders on each store.
 type Held = BTreeMap<StoreId, (usize, usize)>;
 
 impl Status {
-    /// What the facts come to.
+    /// Evaluates the health of the cluster described by `facts`.
     pub(in super::super) fn new(facts: &Facts) -> Status {
-        // A region cannot have more replicas than there are stores; a cluster of one store is whole.
+        // Cap the expected replica count at the number of stores, so that a single-store cluster is
+        // healthy.
         let up = facts.stores.iter().map(|(store, _)| store);
         let up = up.filter(|store| store.state == StoreState::Up);
         let replicas = facts.replicas.min(up.clone().count());
@@ -41,37 +42,39 @@ impl Status {
             .iter()
             .filter_map(|(info, stats)| store_problem(facts, info, stats))
             .collect();
-        // A store that a region needs for its quorum cannot be drained, so the scheduler's advice would not work.
+        // If a region needs a lost store for its quorum, that store cannot be drained. Omit the
+        // scheduler's decommission advice for it, because it would not work.
         let surviving = facts.surviving();
         let needed = needed_stores(&facts.regions, &surviving);
         let obstacles = facts.obstacles.iter().filter(|(store, _)| !needed.contains(store));
         problems.extend(obstacles.map(|(_, why)| why.clone()));
         problems.extend(facts.members.iter().filter_map(|member| {
             let why = facts.away.get(&member.id)?;
-            Some(format!("scheduler {} does not answer: {why}", member.id))
+            Some(format!("scheduler {} is unreachable: {why}", member.id))
         }));
         if !facts.members.iter().any(|member| member.is_leader) {
             problems.push("the scheduler has no leader".to_owned());
         }
         if !facts.gives_timestamps {
-            problems.push("the scheduler gives no timestamps yet: transactions wait".to_owned());
+            problems.push("the scheduler is not allocating timestamps yet, so transactions are blocked".to_owned());
         }
         if regions.leaderless > 0 {
             problems.push(format!("{} without a leader", count(regions.leaderless, "region")));
         }
-        // Whether a store is lost is not decided by this machine's network.
+        // Use the surviving stores here. A store is not lost just because this machine cannot reach
+        // it.
         problems.extend(lost_majorities(&facts.regions, &surviving));
         if regions.unknown_ranges > 0 {
             let ranges = count(regions.unknown_ranges, "range");
-            problems.push(format!("{ranges} of keys without a region that the scheduler knows"));
+            problems.push(format!("{ranges} of keys not covered by any region known to the scheduler"));
         }
         if regions.read_only > 0 {
             let full = count(regions.read_only, "region");
-            problems.push(format!("{full} led by a store whose disk is full: deletions only"));
+            problems.push(format!("{full} with a leader whose disk is full: only reads and deletes are accepted"));
         }
         if regions.under_replicated > 0 {
             let few = count(regions.under_replicated, "region");
-            problems.push(format!("{few} with fewer than {}", count(replicas, "living replica")));
+            problems.push(format!("{few} with fewer than {}", count(replicas, "live replica")));
         }
         let mut notes = Vec::new();
         match machines.count() < replicas {
@@ -89,8 +92,7 @@ impl Status {
         match &facts.barriers {
             Ok(barriers) if barriers.is_empty() => {}
             Ok(_) => notes.push(
-                "a GC barrier keeps old versions until it expires: remove one that is no longer needed with `tinykv \
-                 barriers remove NAME`"
+                "a GC barrier retains old MVCC versions until it expires; if it is no longer needed, remove it with `tinykv barriers remove NAME`"
                     .to_owned(),
             ),
             Err(why) => notes.push(format!("cannot list the GC barriers: {why}")),
@@ -143,7 +145,8 @@ fn look_at_regions(facts: &Facts, replicas: usize, machines: &mut Machines) -> (
     let full: BTreeSet<StoreId> = full.collect();
     let mut regions = Regions { count: facts.regions.len(), ..Regions::default() };
     let mut held = Held::new();
-    // Where the regions looked at so far end; `None` once that is behind the last key.
+    // The end key of the previous region, for detecting gaps. `None` once a region with no upper
+    // bound has been seen.
     let mut end_so_far = Some(&[][..]);
     for info in &facts.regions {
         let (_, living) = voters(info, &present);
@@ -185,9 +188,10 @@ fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, held: &Held) -> St
     }
 }
 
-/// One word for a store.
+/// Returns the store's state, as shown in the STATE column and in JSON output.
 fn store_state(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> &'static str {
-    // The configured time may be shorter than the interval between two heartbeats of a healthy store.
+    // Mark a store as down only if it is also disconnected or unreachable, because `down_after` may
+    // be shorter than the heartbeat interval.
     let is_away = facts.is_silent(store) || facts.unreached.contains_key(&store.id);
     match store.state {
         StoreState::Offline => "leaving",
@@ -214,27 +218,27 @@ fn store_problem(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> Option
             format!("no heartbeat for {}", output::duration(silence))
         }
         _ if unreached.is_some() => {
-            format!("does not answer at {}: {}", store.address, unreached?)
+            format!("unreachable at {}: {}", store.address, unreached?)
         }
-        _ if stats.is_busy => "has too much to do".to_owned(),
+        _ if stats.is_busy => "overloaded".to_owned(),
         _ if stats.capacity > 0 && free < LOW_DISK => {
-            format!("{} of disk left", output::bytes(stats.available))
+            format!("only {} of disk space left", output::bytes(stats.available))
         }
         _ => return None,
     };
     Some(format!("store {}: {what}", store.id))
 }
 
-/// How far the stores are that are on their way out.
+/// Returns a progress note for each store that is being decommissioned.
 fn leaving<'a>(facts: &'a Facts, held: &'a Held) -> impl Iterator<Item = String> + 'a {
     let leaving = facts.stores.iter().filter(|(store, _)| store.state == StoreState::Offline);
     leaving.map(|(store, _)| {
         let regions = held.get(&store.id).map_or(0, |(regions, _)| *regions);
-        format!("store {} is leaving: {} to go", store.id, count(regions, "region"))
+        format!("store {} is being decommissioned: {} left to move", store.id, count(regions, "region"))
     })
 }
 
-/// Who takes plain text from everybody, and what closes it.
+/// Returns a note that lists the addresses that accept plaintext connections, if there are any.
 fn open_doors(open: &[String]) -> Option<String> {
     const NAMED: usize = 3;
     let (named, more) = open.split_at(open.len().min(NAMED));
@@ -242,17 +246,18 @@ fn open_doors(open: &[String]) -> Option<String> {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let take = if open.len() == 1 { "takes" } else { "take" };
+    let take = if open.len() == 1 { "accepts" } else { "accept" };
     (!open.is_empty()).then(|| {
         format!(
-            "{}{more} {take} plain text from everybody who reaches {}: `tinykv cert --help` shows what closes that",
+            "{}{more} {take} unauthenticated plaintext connections: see `tinykv cert --help` to secure {} with TLS",
             named.join(", "),
             if open.len() == 1 { "it" } else { "them" },
         )
     })
 }
 
-/// What is known of an upgrade that has not ended.
+/// Returns notes about an unfinished upgrade: mixed store versions, or a feature level that can be
+/// raised.
 fn versions(facts: &Facts) -> Vec<String> {
     let mut programs = BTreeMap::<&str, Vec<String>>::new();
     for (store, _) in facts.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
@@ -275,12 +280,13 @@ fn versions(facts: &Facts) -> Vec<String> {
         && levels.cluster < levels.newest
         && levels.stores.iter().all(|store| levels.newest <= store.knows)
     {
-        notes.push("every program is upgraded: `tinykv level raise` ends the upgrade".to_owned());
+        notes.push("all nodes are upgraded: run `tinykv level raise` to finalize the upgrade".to_owned());
     }
     notes
 }
 
-/// Whether the keys of a region can be read and written, given the stores that are there.
+/// Returns whether the region can serve reads and writes, i.e. whether its leader and a majority of
+/// its voters are on available stores.
 pub(in super::super) fn is_served(info: &RegionInfo, present: &BTreeSet<StoreId>) -> bool {
     let (all, living) = voters(info, present);
     is_led(info, present) && all < 2 * living
@@ -290,7 +296,8 @@ fn is_led(info: &RegionInfo, present: &BTreeSet<StoreId>) -> bool {
     info.leader.is_some_and(|leader| present.contains(&leader))
 }
 
-/// How many voters a region has, and how many of them are there and answer their leader.
+/// Returns the region's total number of voters and its number of live voters. A voter is live if
+/// its store is available and the leader does not report it as down.
 fn voters(info: &RegionInfo, present: &BTreeSet<StoreId>) -> (usize, usize) {
     let is_living = |peer: &Peer| {
         present.contains(&peer.store_id) && !info.down.iter().any(|down| down.id == peer.id)

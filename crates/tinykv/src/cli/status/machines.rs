@@ -1,4 +1,5 @@
-//! Which regions stand still when a machine fails, by the hosts of the stores' addresses.
+//! Finds the regions that would lose quorum if a single machine failed. A machine is identified by
+//! the host in a store's address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,12 +8,12 @@ use types::{PeerRole, StoreId};
 
 use super::super::output::count;
 
-/// The machines of a cluster.
+/// The machines of a cluster, and the number of regions that depend on each.
 #[derive(Debug, Default)]
 pub(super) struct Machines {
     /// The host of each store that is up.
     hosts: BTreeMap<StoreId, String>,
-    /// How many regions stop with each machine.
+    /// For each host, the number of regions that would lose quorum if it failed.
     stop: BTreeMap<String, usize>,
 }
 
@@ -28,8 +29,11 @@ impl Machines {
         self.hosts.values().collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether a machine's failure stops the region. On one machine everything ends with it, and one replica of two is
-    /// always one too few: that is no news.
+    /// Returns whether the failure of a single machine would cost the region its quorum, and if so,
+    /// counts the region against that machine.
+    ///
+    /// Ignores single-machine clusters and regions with at most two voters, because no placement
+    /// can protect them.
     pub(super) fn look_at(&mut self, info: &RegionInfo) -> bool {
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let hosts: Vec<&String> =
@@ -43,10 +47,10 @@ impl Machines {
         true
     }
 
-    /// One sentence for each machine that would stop something.
+    /// Returns one message for each machine whose failure would make regions unavailable.
     pub(super) fn to_text(&self) -> impl Iterator<Item = String> {
         let line = |(host, regions): (&String, &usize)| {
-            format!("without the machine {host} {} would stand still", count(*regions, "region"))
+            format!("{} would lose quorum if machine {host} failed", count(*regions, "region"))
         };
         self.stop.iter().map(line)
     }

@@ -1,4 +1,4 @@
-//! Recipes for stores and their machines.
+//! Tests for the manual's procedures on stores and their machines.
 
 use std::{
     fs,
@@ -31,12 +31,12 @@ pub(super) fn start_and_stop(_: &Section, site: &mut Site) {
 
 pub(super) fn is_it_well(section: &Section, site: &mut Site) {
     let status = section.command("tinykv status");
-    site.until("all is well", |site| site.run_at("shell", status).code == 0);
+    site.until("the cluster is healthy", |site| site.run_at("shell", status).code == 0);
     site.kill("store-3");
     let done = site.run_at("shell", status);
     assert_eq!(done.code, 8, "{done:?}");
     let address = site.here("10.0.0.3:20160");
-    assert!(done.out.contains(&format!("does not answer at {address}")), "{done:?}");
+    assert!(done.out.contains(&format!("unreachable at {address}")), "{done:?}");
     site.start_store(3);
     site.until_replicated(3);
 }
@@ -52,11 +52,11 @@ pub(super) fn keyspaces(section: &Section, site: &mut Site) {
 
 pub(super) fn look_and_change(section: &Section, site: &mut Site) {
     site.start_store(4);
-    // Nothing else moves meanwhile.
+    // Disable automatic scheduling, so that only the test's operators move replicas.
     site.limit_schedules(json!({
         "replica-schedule-limit": 0, "region-schedule-limit": 0, "leader-schedule-limit": 0
     }));
-    site.until("nothing is under way", |site| site.api("operators") == json!([]));
+    site.until("no operator is running", |site| site.api("operators") == json!([]));
     let region = || site.api("regions")["regions"][0].clone();
     let on = |nth: usize| site.store_id(nth).parse::<u64>().unwrap();
     let has = |nth: usize| {
@@ -64,7 +64,7 @@ pub(super) fn look_and_change(section: &Section, site: &mut Site) {
         peers.iter().any(|peer| peer["store_id"] == on(nth) && peer["is_learner"] == false)
     };
     let operators = "curl -s -X POST http://10.0.0.1:2379/pd/api/v1/operators -d";
-    // The page speaks of stores 1 to 4, and of region 2.
+    // The manual uses store IDs 1 to 4 and region ID 2. Substitute the actual IDs.
     let give = |name: &str| {
         let text = section.command(&format!("{operators} '{{\"name\":\"{name}\""));
         let mut text = text.replace("region_id\":2", &format!("region_id\":{}", region()["id"]));
@@ -72,19 +72,19 @@ pub(super) fn look_and_change(section: &Section, site: &mut Site) {
             text = text.replace(&format!("store_id\":{nth}"), &format!("store_id\":#{}", on(nth)));
         }
         let text = text.replace('#', "");
-        // It is refused while the one before is under way.
+        // Retry, because the scheduler rejects an operator while the previous one is still running.
         site.until(name, |site| site.run_at("shell", &text).out.contains("is created"));
     };
     give("transfer-leader");
-    site.until("store 3 leads", |_| region()["leader"]["store_id"] == on(3));
+    site.until("store 3 is the leader", |_| region()["leader"]["store_id"] == on(3));
     give("transfer-peer");
-    site.until("a replica has moved", |_| has(4) && !has(1));
+    site.until("the replica has moved from store 1 to store 4", |_| has(4) && !has(1));
     give("remove-peer");
-    site.until("a replica is gone", |_| !has(2));
+    site.until("the replica on store 2 is removed", |_| !has(2));
     give("add-peer");
-    site.until("a replica is there", |_| has(1));
+    site.until("store 1 has a replica", |_| has(1));
     give("split-region");
-    site.until("two regions", |site| site.api("regions/count")["count"] == 2);
+    site.until("the region has split", |site| site.api("regions/count")["count"] == 2);
     give("split-region");
     site.limit_schedules(json!({
         "replica-schedule-limit": 64, "region-schedule-limit": 2048, "leader-schedule-limit": 4
@@ -102,7 +102,8 @@ pub(super) fn the_disk(section: &Section, site: &mut Site) {
     assert!(site.ok(&bench).contains("sync"));
 }
 
-/// The fourth one; with as many stores as replicas it is refused.
+/// Removes the fourth store. Removing another one is rejected, because it would leave fewer stores
+/// than replicas.
 pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
     let remove = section.command("tinykv stores remove");
     site.ok(&remove.replace('N', &site.store_id(4)));
@@ -122,7 +123,7 @@ pub(super) fn a_lost_disk(_: &Section, site: &mut Site) {
     site.lose("store-3");
     site.start_store(3);
     assert_ne!(site.store_id(3), old);
-    site.until("the old store is gone", |site| site.api("stores")["count"] == 3);
+    site.until("the old store is removed", |site| site.api("stores")["count"] == 3);
     site.until_replicated(3);
 }
 
@@ -142,17 +143,18 @@ pub(super) fn restored_and_copied_data(_: &Section, site: &mut Site) {
     site.ok("tinykv put after copy");
 }
 
-/// The scheduler is killed in the middle of it, and a store comes back that was given up.
+/// Recovers from quorum loss. The test also kills the scheduler during the recovery, and checks
+/// that a removed store cannot rejoin.
 pub(super) fn a_lost_majority(section: &Section, site: &mut Site) {
     let lost = format!("{},{}", site.store_id(2), site.store_id(3));
     site.kill("store-2");
     site.kill("store-3");
     let recover = section.command("tinykv recover regions").replace("2,3", &lost);
-    site.until("they are silent for long enough", |site| {
+    site.until("the killed stores count as lost", |site| {
         let refused = site.run_at("shell", &recover);
         assert_eq!(refused.code, 7, "{refused:?}");
-        if refused.err.contains("--yes is missing") {
-            assert!(refused.out.contains("1 region lost the majority"), "{refused:?}");
+        if refused.err.contains("--yes is required") {
+            assert!(refused.out.contains("1 region lost quorum"), "{refused:?}");
             return true;
         }
         assert!(refused.err.contains("TK3021"), "{refused:?}");
@@ -182,14 +184,15 @@ pub(super) fn the_address_of_a_store(section: &Section, site: &mut Site) {
     assert_eq!(site.api("config/replicate")["location-labels"], "zone,host");
 }
 
-/// With one version there is only its way: what two versions say to each other is the campaign's to prove.
+/// Checks only the upgrade steps, using a single version. Compatibility between versions is covered
+/// by the mixed-version soak run.
 pub(super) fn upgrade(section: &Section, site: &mut Site) {
     site.ok("tinykv put x 1 --txn");
     site.stop("store-2");
     site.start_store(2);
     site.stop("scheduler-1");
     site.start_scheduler();
-    assert!(site.ok(section.command("tinykv level")).contains("KNOWS"));
+    assert!(site.ok(section.command("tinykv level")).contains("SUPPORTED LEVEL"));
     site.ok(section.command("tinykv level raise"));
     assert_eq!(site.ok("tinykv get x"), "1\n");
 }
@@ -210,10 +213,10 @@ pub(super) fn backups(section: &Section, site: &mut Site) {
     }
 }
 
-/// Needs root, for a disk that is full without harm to anybody.
+/// Requires root, because it fills a loop device instead of a real disk.
 pub(super) fn disk_space(_: &Section, site: &mut Site) {
     if let Err(why) = disk::allowed() {
-        println!("SKIPPED: a full disk: {why}");
+        println!("SKIPPED: full-disk test: {why}");
         return;
     }
     site.start_scheduler();
@@ -225,14 +228,15 @@ pub(super) fn disk_space(_: &Section, site: &mut Site) {
     }
     site.fill_disk(&filler, 40 << 20);
     let put = "tinykv put new 1 --timeout 1s";
-    site.until("writes are refused", |site| site.run_at("shell", put).err.contains("TK6002"));
+    site.until("writes are rejected", |site| site.run_at("shell", put).err.contains("TK6002"));
     assert_eq!(site.ok("tinykv get kept"), "1\n");
     site.ok("tinykv delete old");
     fs::remove_file(filler).unwrap();
-    site.until("writes are taken again", |site| site.run_at("shell", put).code == 0);
+    site.until("writes are accepted again", |site| site.run_at("shell", put).code == 0);
 }
 
-/// Certificates for three machines and an application; without one nobody is served.
+/// Issues certificates for three nodes and an application, and checks that a client without a
+/// certificate is rejected.
 pub(super) fn encryption(section: &Section, site: &mut Site) {
     while section.left().any(|command| command.starts_with("tinykv cert")) {
         site.ok(section.command("tinykv cert"));

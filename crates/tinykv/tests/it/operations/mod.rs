@@ -1,7 +1,8 @@
-//! The recipes of docs/OPERATIONS.md, as somebody types them at night. Their commands come out of the page, so that it can't
-//! say what nobody has tried.
+//! Tests the procedures in docs/OPERATIONS.md. The commands are extracted from the manual, so it
+//! cannot contain untested commands.
 //!
-//! A new section is a recipe with a test here, or says how things are. A command that no recipe has typed fails the test.
+//! Every section must be listed here, either as a procedure with a test or as a descriptive
+//! section. The test fails if the manual has a command that no procedure runs.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 mod machines;
@@ -18,10 +19,12 @@ use std::{
 
 use self::{page::Section, site::Site};
 
-/// Does what a section says, on a site that the recipes before have left as they found it.
+/// A test that follows one section of the manual. It starts from the state that the previous
+/// procedures in its group left behind.
 type Recipe = fn(&Section, &mut Site);
 
-/// Recipes by the titles of their sections. Those of a row are tried one after the other at a site of their own.
+/// The procedures, by section title. Each inner slice is a group that runs sequentially on its own
+/// test site.
 const RECIPES: [&[(&str, Recipe)]; 6] = [
     &[
         ("Start and stop", machines::start_and_stop),
@@ -51,7 +54,7 @@ const RECIPES: [&[(&str, Recipe)]; 6] = [
     &[("Encryption", machines::encryption)],
 ];
 
-/// Sections that say how things are, and what other sections do about it.
+/// The sections that only describe behaviour, and so have no procedure to test.
 const DESCRIPTIONS: [&str; 7] = [
     "Install",
     "Logs",
@@ -68,7 +71,7 @@ fn every_recipe_of_the_manual_has_a_test() {
     let known: BTreeSet<&str> = of_recipes.chain(DESCRIPTIONS).collect();
     let page = page::read();
     let there: BTreeSet<&str> = page.iter().map(|section| section.title.as_str()).collect();
-    assert_eq!(there, known, "left: sections of docs/OPERATIONS.md, right: what is tested here");
+    assert_eq!(there, known, "the sections of docs/OPERATIONS.md (left) differ from those listed here (right)");
 }
 
 #[test]
@@ -78,9 +81,10 @@ fn every_recipe_of_the_manual_works_as_it_is_written() {
         let mut site = Site::new(number);
         for (title, recipe) in recipes {
             let Some(section) = page.iter().find(|section| section.title == *title) else {
-                return Some(format!("{title}: it is not there"));
+                return Some(format!("{title}: section not found"));
             };
-            // The message of the panic is printed already; what comes after it would find a site in disorder.
+            // The panic message has already been printed. Skip the rest of the group, because the
+            // site is now in an unknown state.
             if catch_unwind(AssertUnwindSafe(|| recipe(section, &mut site))).is_err() {
                 return Some((*title).to_owned());
             }
@@ -93,9 +97,9 @@ fn every_recipe_of_the_manual_works_as_it_is_written() {
         let sites: Vec<_> = sites.collect();
         sites.into_iter().filter_map(|site| site.join().unwrap()).collect()
     });
-    assert!(wrong.is_empty(), "docs/OPERATIONS.md: these recipes do not work: {wrong:?}");
+    assert!(wrong.is_empty(), "docs/OPERATIONS.md: these procedures failed: {wrong:?}");
     let typed: BTreeSet<&str> = page.iter().flat_map(Section::typed).collect();
     let left = page.iter().flat_map(Section::left).filter(|command| !typed.contains(command));
     let left: Vec<&str> = left.collect();
-    assert!(left.is_empty(), "docs/OPERATIONS.md: no recipe has typed {left:#?}");
+    assert!(left.is_empty(), "docs/OPERATIONS.md: no test runs these commands: {left:#?}");
 }

@@ -1,17 +1,17 @@
-//! docs/OPERATIONS.md as a list of sections with the commands that stand in each.
+//! Parses docs/OPERATIONS.md into sections and the commands that they contain.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Cargo runs tests in the folder of their package.
+/// The path is relative to the package directory, which is where Cargo runs tests.
 const PAGE: &str = "../../docs/OPERATIONS.md";
 
-/// What is below a heading.
+/// A section of the manual, from one second-level heading to the next.
 pub(super) struct Section {
     pub(super) title: String,
     pub(super) commands: Vec<Command>,
 }
 
-/// Something to type. Whether a test has done so counts at the end.
+/// A command from the manual, and whether a test has run it.
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) text: String,
@@ -19,22 +19,23 @@ pub(super) struct Command {
 }
 
 impl Section {
-    /// The first command that begins so and was not typed yet.
+    /// Returns the first command that starts with `prefix` and has not been run yet, and marks it
+    /// as run.
     pub(super) fn command(&self, begin: &str) -> &str {
         let mut asked = self.commands.iter().filter(|command| command.text.starts_with(begin));
         let Some(command) = asked.find(|command| !command.is_typed.swap(true, Ordering::Relaxed))
         else {
-            panic!("the section {:?} has no more command {begin:?}", self.title);
+            panic!("section {:?} has no unused command that starts with {begin:?}", self.title);
         };
         &command.text
     }
 
-    /// What a recipe has typed.
+    /// Returns the commands that a test has run.
     pub(super) fn typed(&self) -> impl Iterator<Item = &str> {
         self.that_are(true)
     }
 
-    /// What nobody has typed.
+    /// Returns the commands that no test has run.
     pub(super) fn left(&self) -> impl Iterator<Item = &str> {
         self.that_are(false)
     }
@@ -50,8 +51,11 @@ pub(super) fn read() -> Vec<Section> {
     sections(&std::fs::read_to_string(PAGE).unwrap())
 }
 
-/// Commands stand behind `$ ` in fenced blocks; `NAME=value` there is filled in below. In running text they are what is
-/// marked as code and has more than the name of a subcommand.
+/// Splits the manual into sections and extracts their commands.
+///
+/// In a fenced block, a command is a line that starts with `$ `. A `NAME=value` line defines a
+/// variable for the rest of the block. In prose, a command is a code span that starts with `tinykv`
+/// and has more than just a subcommand name.
 fn sections(page: &str) -> Vec<Section> {
     let mut sections = Vec::new();
     for part in format!("\n{page}").split("\n## ").skip(1) {
@@ -73,7 +77,7 @@ fn sections(page: &str) -> Vec<Section> {
     sections
 }
 
-/// The commands of a fenced block.
+/// Extracts the commands from a fenced block, joining continuation lines and expanding variables.
 fn typed(block: &str) -> Vec<String> {
     let (mut commands, mut names) = (Vec::new(), Vec::new());
     let block = block.replace("\\\n", " ");

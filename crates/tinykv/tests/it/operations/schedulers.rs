@@ -1,10 +1,10 @@
-//! Recipes for schedulers.
+//! Tests for the manual's procedures on schedulers.
 
 use serde_json::Value;
 
 use super::{page::Section, site::Site};
 
-/// With a copy that knows neither the latest timestamps nor the latest ids.
+/// Restores the scheduler from a stale copy, which lacks the latest timestamps and IDs.
 pub(super) fn restore_the_scheduler(_: &Section, site: &mut Site) {
     site.start_all();
     site.ok("tinykv put x 1 --txn");
@@ -24,7 +24,7 @@ pub(super) fn a_lost_scheduler(section: &Section, site: &mut Site) {
     site.lose("scheduler-1");
     let recover = section.command("tinykv recover scheduler");
     let plan = site.run_at("scheduler-1", recover);
-    assert!(plan.code == 7 && plan.err.contains("--yes is missing"), "{plan:?}");
+    assert!(plan.code == 7 && plan.err.contains("--yes is required"), "{plan:?}");
     assert!(plan.out.contains("3 stores · 1 region"), "{plan:?}");
     assert!(!site.folder("scheduler-1").join("sched/scheduler").exists());
     let done = site.run_at("scheduler-1", &format!("{recover} --yes"));
@@ -71,24 +71,25 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     };
     let before = leader(site);
     site.ok(section.command("tinykv scheduler transfer"));
-    site.until("another one leads", |site| leader(site).is_some_and(|id| Some(id) != before));
+    site.until("another member is the leader", |site| leader(site).is_some_and(|id| Some(id) != before));
 
-    // A new disk.
+    // Replace a member's disk: the member restarts on the same address with an empty data
+    // directory.
     site.lose(&node(3));
     site.ok("tinykv put x 2 --txn");
     site.start(&node(3), &own(begin, 1, 3));
-    site.until("three vote again", |site| votes(site) == 3);
+    site.until("there are three voters again", |site| votes(site) == 3);
 
-    // A new machine.
+    // Replace a member's machine: remove the member, and join a new one on another address.
     let remove = section.command("tinykv scheduler remove");
     let join = section.command("tinykv start --roles scheduler");
     let lost = id_of(site, 3);
     site.lose(&node(3));
     site.ok(&remove.replace("ID", &lost));
     site.start(&node(4), &own(join, 2, 4));
-    site.until("three vote again", |site| votes(site) == 3);
+    site.until("there are three voters again", |site| votes(site) == 3);
 
-    // Back to fewer.
+    // Shrink the scheduler by removing a running member.
     site.ok(&remove.replace("ID", &id_of(site, 4)));
     let (_, said) = site.ended(&node(4));
     assert!(said.contains("TK3011"), "{said}");

@@ -1,7 +1,8 @@
-//! Machines on which the page's commands are typed as they stand there.
+//! A test site that simulates the machines on which the manual's commands run.
 //!
-//! Its addresses, `10.0.0.N`, are loopback addresses of the site, so that a node comes again at its old one, on the usual
-//! ports. Each node has a folder for itself, in which its commands are typed.
+//! The manual's addresses `10.0.0.N` map to loopback addresses reserved for the site. A node can
+//! therefore use the default ports and restart on its old address. Each node has its own working
+//! directory, in which its commands run.
 
 use std::{
     collections::BTreeMap,
@@ -19,10 +20,10 @@ use serde_json::Value;
 
 use crate::processes::{TINYKV, block_on, command};
 
-/// What a machine with much to do may need for anything.
+/// The timeout for all waits, which allows for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The scheduler hears sooner of what has happened.
+/// Flags that shorten the heartbeat intervals, so that the scheduler notices changes sooner.
 const FAST: [&str; 4] = [
     "--config",
     "raftstore.pd-store-heartbeat-tick-interval=500ms",
@@ -31,15 +32,16 @@ const FAST: [&str; 4] = [
 ];
 
 pub(super) struct Site {
-    /// Its addresses begin so.
+    /// The first three octets of the site's loopback addresses, including the final dot.
     net: String,
     running: BTreeMap<String, Process>,
-    /// The small disk of a node. It is unmounted when nothing runs any more, and lies in the folder.
+    /// A node's small loop disk. Field order matters: the disk is unmounted after the processes are
+    /// killed, and before `root`, which contains it, is deleted.
     disk: Option<LoopDisk>,
     root: tempfile::TempDir,
 }
 
-/// What a command came to.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) code: i32,
@@ -48,15 +50,16 @@ pub(super) struct Done {
 }
 
 impl Site {
-    /// A place without any node. `number` tells it from others of the same test, from 1 to 5.
+    /// Creates a site without nodes. `number`, from 1 to 7, must be unique among the sites of this
+    /// process.
     pub(super) fn new(number: u8) -> Site {
         let [.., high, low] = std::process::id().to_be_bytes();
-        // Those from 128 on are other tests'.
+        // Keep the second octet below 128. Other tests use 128 and above.
         let net = format!("127.{}.{low}.", 16 * number + high % 16);
         Site { net, running: BTreeMap::new(), disk: None, root: tempfile::tempdir().unwrap() }
     }
 
-    /// Starts a scheduler and three stores, and waits until each has everything.
+    /// Starts a scheduler and three stores, and waits until all regions are fully replicated.
     pub(super) fn start_all(&mut self) {
         self.start_scheduler();
         for nth in 1..=3 {
@@ -65,7 +68,7 @@ impl Site {
         self.until_replicated(3);
     }
 
-    /// Gives a node a disk of so many MiB.
+    /// Puts the node's directory on a new loop disk of `mib` MiB.
     pub(super) fn put_on_small_disk(&mut self, node: &str, mib: u64) -> &LoopDisk {
         let disk = LoopDisk::create(&self.folder("disks"), mib).unwrap();
         std::os::unix::fs::symlink(disk.path(), self.root.path().join(node)).unwrap();
@@ -78,7 +81,7 @@ impl Site {
         folder
     }
 
-    /// An address of the page, as it is here.
+    /// Replaces the manual's `10.0.0.N` addresses in `text` with this site's loopback addresses.
     pub(super) fn here(&self, text: &str) -> String {
         text.replace("10.0.0.", &self.net)
     }
@@ -98,19 +101,20 @@ impl Site {
         )
     }
 
-    /// Starts a node, and waits until it serves.
+    /// Starts a node with the command line `text`, and waits until it is ready.
     pub(super) fn start(&mut self, node: &str, text: &str) {
         self.begin(node, text);
         self.ready(node);
     }
 
-    /// Starts a node.
+    /// Starts a node with the command line `text`, without waiting for it.
     pub(super) fn begin(&mut self, node: &str, text: &str) {
         let text = self.here(text);
         let words = text.strip_prefix("tinykv ").unwrap().split_whitespace();
         let mut process = command(TINYKV, &self.folder(node));
         process.args(words).args(FAST);
-        // The usual port of 127.0.0.1 may be somebody else's.
+        // Bind the status server to the node's own address, because the default port on 127.0.0.1
+        // may be in use.
         if let Some((_, address)) = text.split_once("--addr ") {
             let host = address.split_once(':').unwrap().0;
             process.args(["--status-addr", &format!("{host}:20180")]);
@@ -125,33 +129,33 @@ impl Site {
         block_on(self.running.get_mut(node).unwrap().ready(PATIENCE)).unwrap();
     }
 
-    /// Stops a node as a service manager does.
+    /// Stops a node with SIGTERM, and asserts that it exits with code 0.
     pub(super) fn stop(&mut self, node: &str) {
         self.running[node].terminate().unwrap();
         assert_eq!(self.ended(node).0, Some(0));
     }
 
-    /// Waits for the end of a node that ends by itself: its exit code, and what it has said.
+    /// Waits for a node to exit. Returns its exit code and the tail of its log.
     pub(super) fn ended(&mut self, node: &str) -> (Option<i32>, String) {
         let mut process = self.running.remove(node).unwrap();
         let Some(status) = block_on(process.ended(PATIENCE)).unwrap() else {
-            panic!("{node} does not end: {}", process.log_tail());
+            panic!("{node} did not exit: {}", process.log_tail());
         };
         (status.code(), process.log_tail())
     }
 
-    /// kill -9.
+    /// Kills a node with SIGKILL.
     pub(super) fn kill(&mut self, node: &str) {
         self.running.remove(node).unwrap().kill().unwrap();
     }
 
-    /// The machine is gone with its disk.
+    /// Kills a node and deletes its directory, to simulate the loss of a machine and its disk.
     pub(super) fn lose(&mut self, node: &str) {
         self.kill(node);
         std::fs::remove_dir_all(self.folder(node)).unwrap();
     }
 
-    /// Copies a file or a folder with all that is in it.
+    /// Recursively copies a file or directory within the site.
     pub(super) fn copy(&self, from: &str, to: &str) {
         let (from, to) = (self.root.path().join(from), self.root.path().join(to));
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
@@ -162,12 +166,12 @@ impl Site {
         std::fs::remove_dir_all(self.root.path().join(folder)).unwrap();
     }
 
-    /// Leaves so many bytes of the small disk.
+    /// Fills the small disk until only `left` bytes are free.
     pub(super) fn fill_disk(&self, filler: &Path, left: u64) {
         fill(self.disk.as_ref().unwrap(), filler, left).unwrap();
     }
 
-    /// Types a command in the folder of a node.
+    /// Runs a command in the node's directory.
     pub(super) fn run_at(&self, node: &str, text: &str) -> Done {
         let text = self.here(text);
         if text.starts_with("curl ") {
@@ -179,9 +183,9 @@ impl Site {
         Done { code, out: read(output.stdout), err: read(output.stderr) }
     }
 
-    /// A command as a shell gets it.
+    /// Builds a shell command that runs `text` in the node's directory.
     pub(super) fn command(&self, node: &str, text: &str) -> Command {
-        // A machine with much to do is slow, and nothing else is wrong with it.
+        // Use a long timeout by default, so that a heavily loaded machine does not fail the test.
         let patience = if text.contains("--timeout") { "" } else { " --timeout 60s" };
         let programs = Path::new(TINYKV).parent().unwrap().display();
         let path = format!("{programs}:{}", std::env::var("PATH").unwrap_or_default());
@@ -193,14 +197,14 @@ impl Site {
         shell
     }
 
-    /// Types a command that must work, and returns what it prints.
+    /// Runs a command, asserts that it succeeds, and returns its stdout.
     pub(super) fn ok(&self, text: &str) -> String {
         let done = self.run_at("shell", text);
         assert_eq!(done.code, 0, "{text}: {done:?}");
         done.out
     }
 
-    /// Does what curl would, which not every machine has.
+    /// Emulates the manual's `curl` commands, because curl is not installed everywhere.
     fn curl(&self, text: &str) -> Done {
         let (text, body) = text.split_once(" -d ").unwrap_or((text, ""));
         let words: Vec<&str> = text.split(' ').collect();
@@ -210,27 +214,28 @@ impl Site {
         let answer = match words[1..] {
             ["-s", _] if body.is_empty() => block_on(http::get(address, &path, PATIENCE)),
             ["-s", "-X", "POST", _] => block_on(http::post(address, &path, body, PATIENCE)),
-            _ => panic!("curl is used in another way: {text}"),
+            _ => panic!("unsupported curl invocation: {text}"),
         };
         let answer = answer.unwrap();
         let code = if answer.is_success() { 0 } else { i32::from(answer.status) };
         Done { code, out: answer.body, err: String::new() }
     }
 
-    /// What the scheduler says over HTTP.
+    /// Fetches `path` from the scheduler's HTTP API. Returns `null` if the request fails.
     pub(super) fn api(&self, path: &str) -> Value {
         let path = format!("/pd/api/v1/{path}");
         let answer = block_on(http::get(&self.here("10.0.0.1:2379"), &path, PATIENCE));
         answer.ok().and_then(|answer| serde_json::from_str(&answer.body).ok()).unwrap_or_default()
     }
 
-    /// Changes how much the scheduler does by itself.
+    /// Updates the scheduler's scheduling limits.
     pub(super) fn limit_schedules(&self, limits: Value) {
         let url = "http://10.0.0.1:2379/pd/api/v1/config/schedule";
         self.ok(&format!("curl -s -X POST {url} -d '{limits}'"));
     }
 
-    /// Waits for something that comes by itself.
+    /// Polls until `condition` holds, and panics on timeout. `description` names the condition in
+    /// the panic message.
     pub(super) fn until(&self, what: &str, is_so: impl Fn(&Site) -> bool) {
         for _ in 0..2400 {
             if is_so(self) {
@@ -238,12 +243,12 @@ impl Site {
             }
             block_on(async { tokio::time::sleep(PATIENCE / 2400).await });
         }
-        panic!("never: {what}: {:?}", self.run_at("shell", "tinykv status"));
+        panic!("timed out waiting until {what}: {:?}", self.run_at("shell", "tinykv status"));
     }
 
-    /// Waits until every region has so many replicas that have everything.
+    /// Waits until every region has `replicas` voters, none of which is pending or down.
     pub(super) fn until_replicated(&self, replicas: usize) {
-        self.until("enough replicas", |site| {
+        self.until("all regions are fully replicated", |site| {
             let regions = site.api("regions");
             let is_whole = |region: &Value| {
                 let peers = region["peers"].as_array().unwrap();
@@ -259,7 +264,8 @@ impl Site {
         });
     }
 
-    /// The id of the store at an address of the page, the newest if there were others.
+    /// Returns the ID of the store at the manual's address `10.0.0.nth`. If several stores have
+    /// used the address, returns the newest.
     pub(super) fn store_id(&self, nth: usize) -> String {
         let address = self.here(&format!("10.0.0.{nth}:20160"));
         let stores = self.api("stores");

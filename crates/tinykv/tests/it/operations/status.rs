@@ -1,4 +1,4 @@
-//! The advice that `tinykv status` gives about lost stores and GC barriers.
+//! Tests the advice that `tinykv status` gives about lost stores and GC barriers.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use client::{Client, Options};
 use super::{page::Section, site::Site};
 use crate::processes::{Running, TINYKV, block_on, output};
 
-/// Removes a barrier like the one that a backup leaves.
+/// Creates a GC barrier like the one that a backup leaves, and removes it with the manual's
+/// command.
 pub(super) fn old_versions(section: &Section, site: &mut Site) {
     let name = "tinykv-backup-20200101-020000-000";
     block_on(async {
@@ -32,7 +33,8 @@ fn status_follows_the_configured_down_time_and_names_recovery_for_a_lost_only_re
         "start --roles scheduler --scheduler-addr 127.0.0.1:0 --config schedule.max-store-down-time=50ms",
     );
     let endpoint = ready["scheduler"].as_str().unwrap();
-    // A loopback address of its own keeps other tests from taking the port while the store is away.
+    // Use a dedicated loopback address, so that no other test takes the port while the store is
+    // down.
     let address = format!("{}:20160", crate::schedulers::own_host(171));
     let store =
         format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
@@ -42,9 +44,9 @@ fn status_follows_the_configured_down_time_and_names_recovery_for_a_lost_only_re
     };
 
     let (first, _) = start(1, &store);
-    // The store's first heartbeat brings its disk size.
+    // Wait for the store's first heartbeat, which reports its disk size.
     wait_for(&|text| text.contains("healthy") && text.contains("B / "));
-    assert!(!status().contains(" down "), "a store that responds is not down");
+    assert!(!status().contains(" down "), "a responsive store should not be shown as down");
     drop(first);
     wait_for(&|text| text.contains(" down "));
 

@@ -1,14 +1,15 @@
-//! Finds the header row of a CSV file. The header decides the delimiter and the meaning of each column.
+//! Finds the header row of a CSV file. The header determines the delimiter and the meaning of each
+//! column.
 
 use csv::ReaderBuilder;
 
 use super::HEADING;
 use crate::cli::exchange::import::{BadRecord, EXPIRE_AT_MS, Warnings, excerpt};
 
-/// The delimiters that are tried unless a `sep=` line names one.
+/// The delimiters to try, unless a `sep=` line specifies one.
 const DELIMITERS: &[u8] = b",;\t|";
 
-/// How many non-empty lines, such as a title, may precede the header.
+/// The maximum number of non-empty lines, such as a title, that may precede the header.
 const TITLE_LINES_MAX: usize = 10;
 
 /// The header row of a CSV file.
@@ -30,7 +31,7 @@ pub(in super::super) struct Header {
 }
 
 impl Header {
-    /// Finds the first line of `text` that names the columns `key` and `value`.
+    /// Finds the first line of `text` that contains the columns `key` and `value`.
     pub(in super::super) fn find(
         text: &[u8],
         warnings: &mut Warnings,
@@ -67,7 +68,8 @@ impl Header {
         Err(BadRecord::new(line, reason))
     }
 
-    /// `None` if `row`, split at `delimiter`, is not a header.
+    /// Parses `row` as a header with the given delimiter. Returns `None` if it lacks a `key` or
+    /// `value` column.
     fn parse(row: &str, delimiter: u8, line: u64, end: usize) -> Result<Option<Header>, BadRecord> {
         let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(row.as_bytes());
         let Ok(cells) = reader.headers() else { return Ok(None) };
@@ -84,7 +86,7 @@ impl Header {
         let (Some(key), Some(value)) = (column(HEADING[0])?, column(HEADING[1])?) else {
             return Ok(None);
         };
-        // The third column may have a shorter name, such as `expires`.
+        // Also accept a third column with a similar name, such as `expires`, as the expiry time.
         let third = names.get(2).is_some_and(|name| name.starts_with("expir")).then_some(2);
         Ok(Some(Header {
             end,
@@ -100,7 +102,8 @@ impl Header {
     }
 }
 
-/// A header cell in the form in which names are compared.
+/// Normalises a header cell for comparison: trims it, converts it to lower case, and replaces
+/// spaces and dashes with underscores.
 pub(super) fn column_name(cell: &str) -> String {
     cell.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')
         .to_lowercase()

@@ -1,8 +1,11 @@
-//! A pair as a row of CSV, for spreadsheets.
+//! The CSV format for export and import, with one key-value pair per row.
 //!
-//! Bytes that are no text are `\xNN`, as the command line has them everywhere. A spreadsheet takes a cell that begins with
-//! `=`, `+`, `-` or `@` for a formula and runs it, and where commas are in numbers, a cell also begins after each semicolon. Such a
-//! first letter is written as an escape, unless the cell is a number: it stays text there, and is read back as what it was.
+//! Unprintable bytes are escaped as `\xNN`, as in all other command-line output.
+//!
+//! Exports also guard against formula injection. A spreadsheet evaluates any cell that starts with
+//! `=`, `+`, `-` or `@`. In locales with a decimal comma, it also starts a new cell after each
+//! semicolon. The export therefore escapes such a leading character, unless the cell is a number.
+//! The spreadsheet then treats the cell as text, and an import restores the original bytes.
 
 mod header;
 mod rows;
@@ -20,10 +23,11 @@ pub(super) use rows::{Options, Rows};
 
 const HEADING: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
 
-/// What a formula begins with; the last four are the wide forms that some keyboards give.
+/// The characters that start a spreadsheet formula. The last four are the full-width forms that
+/// some input methods produce.
 const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
-/// Writes a heading, and rows under it.
+/// Writes a CSV header row, followed by one row per pair.
 pub(super) struct Writer<W: Write>(csv::Writer<W>);
 
 impl<W: Write> Writer<W> {
@@ -43,7 +47,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Bytes as text that no spreadsheet runs.
+/// Escapes `bytes` as a cell that no spreadsheet evaluates as a formula.
 fn cell(bytes: &[u8]) -> String {
     escape(bytes).split(';').map(no_formula).collect::<Vec<_>>().join(";")
 }

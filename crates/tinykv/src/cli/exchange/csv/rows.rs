@@ -1,4 +1,4 @@
-//! Reads the rows below a CSV header.
+//! Parses the data rows of a CSV file into key-value pairs.
 
 use std::{
     collections::VecDeque,
@@ -14,19 +14,19 @@ use crate::cli::exchange::import::{
     BadRecord, NOT_UTF8, RECORD_BYTES_MAX, Records, Warnings, excerpt, parse_expiry,
 };
 
-/// The digits of a current time in Unix milliseconds.
+/// The number of digits in a present-day Unix timestamp in milliseconds.
 const EXPIRY_DIGITS: usize = 13;
 
-/// How cells are read.
+/// Options for parsing CSV cells.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in super::super) struct Options {
-    /// Backslashes are text, and do not start escapes.
+    /// Whether backslashes are literal text instead of the start of an escape.
     pub(in super::super) is_literal: bool,
-    /// The cluster accepts the empty key.
+    /// Whether the cluster accepts the empty key.
     pub(in super::super) allows_empty_key: bool,
 }
 
-/// The pairs of a CSV file.
+/// A streaming reader for the pairs in a CSV file.
 pub(in super::super) struct Rows<R> {
     reader: Reader<Scanner<R>>,
     header: Header,
@@ -35,7 +35,7 @@ pub(in super::super) struct Rows<R> {
 }
 
 impl<R: Read> Rows<R> {
-    /// Reads `input`, which starts at the end of the header's line.
+    /// Creates a reader for `input`, which must start at the header's line terminator.
     pub(in super::super) fn new(header: Header, input: R, options: Options) -> Rows<R> {
         let mut builder = ReaderBuilder::new();
         // Spreadsheets omit empty cells at the end of a row.
@@ -44,7 +44,7 @@ impl<R: Read> Rows<R> {
         Rows { reader, header, options, row: StringRecord::new() }
     }
 
-    /// The pair of the current row, or `None` if the row is skipped.
+    /// Parses the current row into a pair. Returns `None` if the row should be skipped.
     fn pair(&self, line: u64, warnings: &mut Warnings) -> Result<Option<LastingPair>, String> {
         let Rows { header, options, row, .. } = self;
         if self.is_blank(line) {
@@ -57,7 +57,8 @@ impl<R: Read> Rows<R> {
             warnings.add(line, "skipped a repeated header row");
             return Ok(None);
         }
-        // A header of two columns may omit `expire_at_ms`. A short number there is more likely the rest of "1,500".
+        // With a two-column header, accept a third cell as `expire_at_ms` only if it looks like a
+        // timestamp. A short number is more likely the rest of an unquoted "1,500".
         let is_time = |cell: &str| {
             cell.len() == EXPIRY_DIGITS && cell.bytes().all(|byte| byte.is_ascii_digit())
         };
@@ -111,7 +112,8 @@ impl<R: Read> Rows<R> {
 
     fn is_blank(&self, line: u64) -> bool {
         let Rows { header, options, row, .. } = self;
-        // An export may hold a key of spaces. If it holds the empty key, that key comes first.
+        // A row that looks blank can still be real data in an export: its key may consist of
+        // spaces, or be the empty key, which always comes first.
         let is_first = line == header.line + 1;
         let may_be_exported = header.is_export
             && row.len() == header.names.len()
@@ -147,18 +149,19 @@ impl<R: Read> Records for Rows<R> {
     }
 }
 
-/// Follows the input on its way to the CSV parser, and notes each row's line and quoting errors.
+/// Wraps the CSV parser's input, and records the line number and any quoting error of each row.
 ///
-/// The parser accepts any quoting, buffers a row of any size, and miscounts lines after empty lines and carriage returns.
+/// This is needed because the parser accepts malformed quoting, buffers rows of any size, and
+/// miscounts lines after empty lines and carriage returns.
 struct Scanner<R> {
     input: R,
     delimiter: u8,
     state: State,
     line: u64,
     previous: u8,
-    /// The length of the current row.
+    /// The length of the current row so far, in bytes.
     row_bytes: usize,
-    /// The rows that have started and that the parser has not returned yet.
+    /// The rows that the scanner has seen but the parser has not returned yet.
     rows: VecDeque<ScannedRow>,
 }
 
@@ -173,7 +176,7 @@ enum State {
     CellStart,
     Unquoted,
     Quoted,
-    /// After a closing quote, or after the first of two quotes.
+    /// Just after a closing quote, or after the first quote of an escaped quote (`""`).
     Quote,
 }
 
@@ -228,7 +231,7 @@ impl<R: Read> Read for Scanner<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if RECORD_BYTES_MAX < self.row_bytes {
             return Err(io::Error::other(
-                "the row is longer than the largest pair; is a quote missing?",
+                "the row exceeds the maximum record size; is a quote missing?",
             ));
         }
         let read = self.input.read(buffer)?;

@@ -1,4 +1,4 @@
-//! CSV as this program, spreadsheets and scripts write it.
+//! Tests for CSV export, and for importing the CSV dialects that spreadsheets and scripts produce.
 
 use super::*;
 use crate::cli::exchange::import::tests::{assert_rejected, pair, read};
