@@ -1,4 +1,4 @@
-//! `tinykv bench` without the rest of tinykv: for work on the load generator itself.
+//! Builds `tinykv bench` as a standalone binary, for working on the load generator itself.
 //!
 //! `cargo run --release -p bench --example bench -- bench raw-get --target echo`
 
@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 
 #[derive(Debug, Parser)]
 struct Cli {
-    /// Scheduler addresses, separated by commas.
+    /// Comma-separated scheduler addresses.
     #[arg(
         short = 'e',
         long,
@@ -17,7 +17,7 @@ struct Cli {
         default_value = "127.0.0.1:2379"
     )]
     endpoints: Vec<String>,
-    /// `json` or `table`.
+    /// Output format: `json` or `table`.
     #[arg(short = 'o', long, global = true, default_value = "table")]
     output: String,
     #[command(subcommand)]
@@ -26,7 +26,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Load generator with a latency report.
+    /// Generate load and report throughput and latency.
     Bench(bench::BenchArgs),
 }
 

@@ -1,4 +1,4 @@
-//! The subcommands of `tinykv bench` and their dispatch.
+//! Defines and dispatches the subcommands of `tinykv bench`.
 
 use std::time::Duration;
 
@@ -38,72 +38,77 @@ pub struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    // Help lists the subcommands in this order. Those for users come first.
+    // The help text lists the subcommands in this order. General-purpose benchmarks come first.
     #[command(flatten)]
     Workload(WorkloadCommand),
-    /// Measure a cluster and a peer in turns and print the ratios.
+    /// Benchmark the cluster and a baseline in alternating rounds, and print the ratios.
     Compare(CompareArgs),
-    /// What the disk gives, without any server: syncs of a small log, alone and beside a large file.
+    /// Measure fsync latency on a local disk, with and without a large concurrent write. Needs no
+    /// server.
     Disk(DiskArgs),
-    /// The course's competition: three stores of this process, tiny regions that split all the time.
+    /// Run the TinyKV course's competition workload on three in-process stores with tiny regions
+    /// that split constantly.
     Competition(CompetitionArgs),
-    // The release measurements follow.
-    /// What point reads notice while the stores compute aggregates.
+    // The remaining subcommands are release benchmarks.
+    /// Measure point read latency while the stores compute SQL aggregates.
     SqlAggregates(AggregatesArgs),
-    /// More and more clients that add to one number, optimistic and pessimistic.
+    /// Measure optimistic and pessimistic transactions as more and more clients increment one
+    /// counter.
     Contention(ContentionArgs),
-    /// The same writes on more and more regions, and what each costs then.
+    /// Measure write throughput and CPU cost as the number of regions grows.
     Regions(RegionsArgs),
-    /// What the cluster costs while nothing happens, with a few regions and with many.
+    /// Measure the CPU and memory usage of an idle cluster, with few regions and with many.
     Idle(IdleArgs),
-    /// What writers notice while the stores merge all their data.
+    /// Measure write latency while the stores run full compactions.
     Compaction(CompactionArgs),
-    /// How fast a new replica comes about, and what writers notice meanwhile.
+    /// Measure how fast a replica moves to another store, and write latency during the move.
     Replica(ReplicaArgs),
-    /// What one client notices of others that send the largest requests, of every kind (storage.api v2).
+    /// Measure one client's latency while noisy neighbors send maximum-size requests of every kind
+    /// (needs storage.api v2).
     Neighbors(NeighborsArgs),
-    /// How many timestamps a second the scheduler gives.
+    /// Measure the scheduler's timestamp (TSO) throughput and latency.
     Timestamps(TimestampsArgs),
-    /// Everything that a release must keep to, on clusters that are started for it.
+    /// Start temporary clusters and check them against the performance targets for a release.
     Gates(GatesArgs),
-    /// The bare echo server that `--target echo` starts.
+    /// Run the no-op echo server. Used internally by `--target echo`.
     #[command(hide = true)]
     EchoServer(EchoServerArgs),
 }
 
 #[derive(Debug, Subcommand)]
 enum WorkloadCommand {
-    /// Point reads of 40-byte keys.
+    /// Benchmark raw point reads of 40-byte keys.
     RawGet(RunArgs),
-    /// Writes.
+    /// Benchmark raw single-key writes.
     RawPut(RunArgs),
-    /// Point reads and writes.
+    /// Benchmark a mix of raw point reads and writes.
     RawMixed(RunArgs),
-    /// Short scans.
+    /// Benchmark short raw range scans.
     RawScan(RunArgs),
-    /// Point reads of one snapshot: KvGet alone. (txn-mixed --read-percent 100 begins a transaction for each.)
+    /// Benchmark KvGet point reads from one snapshot. To begin a transaction per read, use
+    /// txn-mixed --read-percent 100.
     TxnRead(RunArgs),
-    /// Point queries of a SQL layer: a row by its primary key.
+    /// Benchmark SQL point queries that fetch a row by primary key.
     SqlPoint(RunArgs),
-    /// The same by a unique index: which row has the value.
+    /// Benchmark SQL point queries that look up a row ID in a unique index.
     SqlIndex(RunArgs),
-    /// Transactions that write.
+    /// Benchmark write-only transactions.
     TxnWrite(RunArgs),
-    /// Transactions that read and write.
+    /// Benchmark read-write transactions.
     TxnMixed(RunArgs),
-    /// Transfers of a bank, as in TPC-B, and whether all money is there afterwards.
+    /// Benchmark TPC-B style bank transfers, then verify that the balances add up.
     Tpcb(RunArgs),
-    /// YCSB A: half reads, half updates.
+    /// Run YCSB workload A: 50% reads, 50% updates.
     YcsbA(RunArgs),
-    /// YCSB B: reads, 5 % updates.
+    /// Run YCSB workload B: 95% reads, 5% updates.
     YcsbB(RunArgs),
-    /// YCSB C: reads.
+    /// Run YCSB workload C: 100% reads.
     YcsbC(RunArgs),
-    /// YCSB D: reads of the latest records, 5 % inserts.
+    /// Run YCSB workload D: 95% reads of recent records, 5% inserts.
     YcsbD(RunArgs),
-    /// YCSB E: short scans, 5 % inserts.
+    /// Run YCSB workload E: 95% short scans, 5% inserts.
     YcsbE(RunArgs),
-    /// YCSB F: half reads, half read-modify-write.
+    /// Run YCSB workload F: 50% reads, 50% read-modify-writes.
     YcsbF(RunArgs),
 }
 
@@ -131,7 +136,7 @@ impl WorkloadCommand {
 }
 
 impl BenchArgs {
-    /// The same, with the certificates that the cluster asks for.
+    /// Sets the TLS configuration used to connect to the cluster.
     pub fn with_security(mut self, security: Security) -> BenchArgs {
         use BenchCommand::{
             Compaction, Compare, Contention, Idle, Neighbors, Regions, Replica, SqlAggregates,
@@ -148,7 +153,7 @@ impl BenchArgs {
             Neighbors(args) => args.load.security = security,
             Replica(args) => args.load.security = security,
             Timestamps(args) => args.security = security,
-            // They have no cluster, or one of their own.
+            // These subcommands use no cluster, or start their own.
             BenchCommand::Disk(_)
             | BenchCommand::Gates(_)
             | BenchCommand::Competition(_)
@@ -157,7 +162,8 @@ impl BenchArgs {
         self
     }
 
-    /// What the course's competition was asked for, which starts a cluster of its own; `None`: another workload.
+    /// Returns the arguments of the `competition` subcommand, or `None` for any other subcommand.
+    /// The caller must run the competition itself, because it needs an in-process cluster.
     pub fn competition(&self) -> Option<&CompetitionArgs> {
         match &self.command {
             BenchCommand::Competition(args) => Some(args),
@@ -166,32 +172,34 @@ impl BenchArgs {
     }
 }
 
-/// Arguments of the competition.
+/// Arguments of `tinykv bench competition`.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct CompetitionArgs {
-    /// Tasks: a put each, and a get after half of them.
+    /// Number of tasks to run. Each task does a put, and half of the tasks then do a get.
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub tasks: u64,
-    /// Run for so long instead.
+    /// Run for this many seconds instead of a fixed number of tasks.
     #[arg(long, value_name = "S", value_parser = parse_seconds)]
     pub seconds: Option<Duration>,
-    /// Clients.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 16, value_name = "N", value_parser = clap::value_parser!(u32).range(1..100))]
     pub clients: u32,
 }
 
-/// Runs a benchmark and prints its report to standard output: JSON if `json`, else a table. `endpoints` are the
-/// schedulers of the cluster that is measured (host:port).
+/// Runs a benchmark and prints its report to standard output, as JSON if `json` is set and as a
+/// table otherwise. `endpoints` are the scheduler addresses (host:port) of the cluster under test.
 ///
-/// Blocks until the benchmark ends. Ctrl-C ends a measurement early and reports what there is.
+/// Blocks until the benchmark finishes. Ctrl-C stops a measurement early and reports the partial
+/// results.
 ///
 /// # Errors
-/// The benchmark could not run (see [`Error`]). Failed requests are no error; they are in the report.
+/// Returns an [`Error`] if the benchmark cannot run. Failed requests do not cause an error. They
+/// are counted in the report.
 pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
     if let BenchCommand::EchoServer(args) = &args.command {
         return echo_server::run(args);
     }
-    let machine = |source| Error::Machine { what: "an event loop", source };
+    let machine = |source| Error::Machine { what: "create the async runtime", source };
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build_local(LocalOptions::default())
@@ -213,13 +221,13 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
             BenchCommand::Timestamps(args) => timestamps::run(args, endpoints, json).await,
             BenchCommand::Disk(args) => disk::run(args, json).await,
             BenchCommand::Gates(args) => gates::run(args, json).await,
-            BenchCommand::EchoServer(_) => Ok(()), // above
+            BenchCommand::EchoServer(_) => Ok(()), // Handled above.
             BenchCommand::Competition(_) => Err(Error::Usage(
-                "the competition has a cluster of its own, which this crate can't start".to_owned(),
+                "cannot run the competition: it needs an in-process cluster, which the bench crate cannot start".to_owned(),
             )),
         }
     });
-    // Connections of a server that is gone need no farewell.
+    // Do not wait for connections to close gracefully. The server may already have exited.
     runtime.shutdown_timeout(Duration::ZERO);
     result
 }

@@ -1,96 +1,97 @@
-//! Why a benchmark could not run. Failed requests are no errors in this sense: they are counted
-//! ([`crate::generator::record`]).
+//! Error types. [`Error`] aborts a benchmark. `OpError` describes one failed request, which is only
+//! counted (see [`crate::generator::record`]).
 
 use std::{io, path::PathBuf};
 
 use types::{Code, ErrorClass};
 
-/// Why a benchmark could not start or had to stop.
+/// An error that prevents a benchmark from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Options that contradict each other, or that the target cannot serve.
+    /// The options conflict with each other, or the target does not support them.
     #[error("{0}")]
     Usage(String),
-    /// The scheduler did not answer over HTTP, or refused.
-    #[error("no scheduler answered at {endpoints}: {reason}")]
+    /// An HTTP request to the scheduler failed or was rejected.
+    #[error("request to scheduler {endpoints} failed: {reason}")]
     Scheduler {
-        /// What was tried.
+        /// The scheduler addresses that were tried.
         endpoints: String,
         /// The last failure.
         reason: String,
     },
-    /// The store cannot be reached.
-    #[error("store {address} does not answer: {reason}")]
+    /// A request to a store failed or was rejected.
+    #[error("request to store {address} failed: {reason}")]
     Store {
-        /// Where it should be.
+        /// The store's address.
         address: String,
-        /// The failure.
+        /// A description of the failure.
         reason: String,
     },
-    /// The cluster refused something, or did not answer, before or after the measurement.
+    /// A client request failed before or after the measurement.
     #[error(transparent)]
     Client(#[from] client::Error),
-    /// What was acknowledged is not there, or not all of it.
-    #[error("what is there after the run is not what was acknowledged: {0}")]
+    /// The data found after the run does not match the acknowledged writes.
+    #[error("data after the run does not match the acknowledged writes: {0}")]
     Audit(String),
-    /// The keys could not be read or written before the measurement.
-    #[error("could not load the keys: {0}")]
+    /// Loading the keys failed. Also used for other failures that abort a run, such as an audit
+    /// read or a timestamp request.
+    #[error("cannot load the keys: {0}")]
     Load(String),
-    /// The regions could not be cut before the measurement.
-    #[error("could not cut the regions: {0}")]
+    /// Splitting regions before the measurement failed.
+    #[error("cannot split regions: {0}")]
     Split(String),
-    /// A store did not compute what was to go on beside the measurement.
-    #[error("could not compute an aggregate: {0}")]
+    /// An aggregate query that runs as background load failed.
+    #[error("aggregate query failed: {0}")]
     Aggregate(String),
-    /// A program that serves as target did not start (is it installed?).
-    #[error("could not start {program}: {reason}")]
+    /// A child process failed to start, for example because the binary is not installed.
+    #[error("cannot start {program}: {reason}")]
     Program {
-        /// Which one.
+        /// The name of the program.
         program: &'static str,
-        /// What happened.
+        /// A description of the failure.
         reason: String,
     },
-    /// A program that serves as target started but did not become ready.
+    /// A child process or the cluster did not become ready in time.
     #[error("{program} was not ready after {seconds} s: {reason}")]
     NotReady {
-        /// Which one.
+        /// The name of the program or component that was awaited.
         program: &'static str,
-        /// How long it was given.
+        /// The timeout, in seconds.
         seconds: u64,
-        /// The last thing that it said.
+        /// The process's last log line, or the condition that was not met.
         reason: String,
     },
-    /// The echo server cannot listen there.
+    /// The echo server cannot bind its listen address.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// The address asked for.
+        /// The requested listen address.
         address: String,
-        /// The machine's answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A file or folder of the benchmark's own.
+    /// An operation on one of the benchmark's own files or directories failed.
     #[error("{}: {source}", path.display())]
     File {
-        /// Which one.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// The machine's answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The machine gives no thread, timer or pipe.
-    #[error("the machine refused {what}: {source}")]
+    /// The operating system failed to provide a resource such as a thread, a port or a pipe.
+    #[error("cannot {what}: {source}")]
     Machine {
-        /// What was asked for.
+        /// The action that failed, as a verb phrase such as "allocate ports".
         what: &'static str,
-        /// Its answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Somebody pressed Ctrl-C before there was anything to report. Command lines exit with 130.
+    /// A signal (Ctrl-C) arrived before there were results to report. The CLI exits with code 130.
     #[error("interrupted")]
     Interrupted,
 }
 
 impl Error {
-    /// The row of the catalogue.
+    /// Returns the tinykv error code for this error.
     pub fn code(&self) -> Code {
         match self {
             Error::Usage(_) | Error::Program { .. } => Code::InvalidSetting,
@@ -106,7 +107,7 @@ impl Error {
         }
     }
 
-    /// What the caller does about it.
+    /// Returns the error class, which tells the caller whether a retry can help.
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Usage(_) | Error::Program { .. } | Error::Listen { .. } => ErrorClass::Invalid,
@@ -123,40 +124,41 @@ impl Error {
         }
     }
 
-    /// Whether a person stopped it.
+    /// Returns true if the benchmark was interrupted by a signal.
     pub fn is_interrupted(&self) -> bool {
         matches!(self, Error::Interrupted)
     }
 }
 
-/// Why a request failed.
+/// The reason why a single request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OpError {
-    /// No answer: connection or gRPC failure.
-    #[error("no answer: {0}")]
+    /// The connection or the gRPC call failed.
+    #[error("RPC failed: {0}")]
     Rpc(String),
-    /// A region error that trying again did not cure.
+    /// A region error persisted after all retries.
     #[error("region error: {0}")]
     Region(String),
-    /// An answer that says no.
-    #[error("refused: {0}")]
+    /// The server rejected the request.
+    #[error("rejected: {0}")]
     Refused(String),
-    /// A transaction has the key.
-    #[error("a transaction has locked the key")]
+    /// The key is locked by a transaction.
+    #[error("key is locked by a transaction")]
     Locked,
-    /// A key that should be there is not.
-    #[error("no value under a key that was loaded")]
+    /// A key that was loaded before the run was not found.
+    #[error("loaded key not found")]
     Missing,
-    /// A value that does not fit its key.
-    #[error("a value does not fit its key: its checksum is wrong")]
+    /// The value's checksum does not match its key.
+    #[error("value checksum does not match its key")]
     Mismatch,
-    /// Not answered in the grace time after the window.
-    #[error("not answered within the grace time after the window")]
+    /// No response arrived within the grace period after the measurement window.
+    #[error("no response within the grace period after the measurement")]
     Unanswered,
 }
 
 impl OpError {
-    /// Whether the target, or the way to it, is gone for the moment: callers wait before they go on.
+    /// Returns true if the target is temporarily unreachable, in which case callers should back off
+    /// before the next request.
     pub(crate) fn is_unreachable(&self) -> bool {
         matches!(self, OpError::Rpc(_) | OpError::Region(_))
     }

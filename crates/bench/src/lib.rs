@@ -1,25 +1,29 @@
-//! The load generator behind `tinykv bench`: one client against tinykv (or any TiKV), a bare echo server and etcd.
+//! The load generator behind `tinykv bench`. It drives tinykv (or any TiKV cluster), a no-op echo
+//! server and etcd with the same client.
 //!
-//! `generator` produces load and reports on it. `release` builds the release measurements on top of `generator`. `cli`
-//! declares the subcommands of both.
+//! `generator` produces load and reports the results. `release` builds the release benchmarks on
+//! top of `generator`. `cli` declares the subcommands of both.
 //!
-//! The one idea: figures only mean something as ratios, and ratios only mean something if both sides were asked by
-//! the same client, on the same machine, in the same minute. So every target stands behind one trait
-//! (`target`), the loops that produce load (`closed_loop`, `open_loop`) know none of them, and
-//! `compare` measures two targets in turns.
+//! Absolute numbers depend on the machine, so results are meant to be read as ratios. A ratio is
+//! only valid if both sides were measured by the same client, on the same machine, at about the
+//! same time. All targets therefore implement one trait (`target`), the load loops (`closed_loop`,
+//! `open_loop`) are independent of the target, and `compare` measures two targets in alternating
+//! windows.
 //!
-//! What holds for every figure:
-//! - Latency of the open loop counts from the intended start: a stall is charged to every request that should have
-//!   run during it.
-//! - A put counts when its answer says so, a get when the value's checksum fits its key. What transactions leave is
-//!   added up afterwards, where the data can tell (`bank`).
-//! - The client is one thread: on a small machine it competes with the server, so it is kept cheap (prebuilt keys,
-//!   values from an arena, one recorder).
-//! - Processor time per operation, of the servers and of this process, stands beside every rate: it holds when the
-//!   machine is noisy.
+//! All measurements follow these rules:
 //!
-//! It is no test of correctness beyond that, and one thread does not saturate a large machine: start
-//! several there.
+//! - Open-loop latency is measured from a request's scheduled start time, so a stall is charged to
+//!   every request that should have run during it.
+//! - A put succeeds only if the response reports success, and a get only if the value's checksum
+//!   matches its key. Where the data allows it, the effects of transactions are audited after the
+//!   run (`bank`).
+//! - The client is single-threaded. It competes with the server for CPU on a small machine, so it
+//!   is kept cheap: keys are prebuilt, values come from an arena, and there is one recorder.
+//! - Server and client CPU time per operation are reported with every throughput result, because
+//!   they stay stable on a noisy machine.
+//!
+//! The load generator does not check correctness beyond that. One thread cannot saturate a large
+//! machine, so run several instances there.
 #![forbid(unsafe_code)]
 
 mod cli;

@@ -1,4 +1,4 @@
-//! Tests of argument parsing.
+//! Tests for argument parsing and validation.
 
 use clap::Parser;
 use client::txn::{CommitMode, Locking};
@@ -104,10 +104,10 @@ fn nonsense_is_refused_with_words() {
 fn options_that_contradict_each_other_are_usage_errors() {
     assert!(load("raw-get --clients 256 --batch 16").check().is_ok());
     let error = load("raw-get --clients 100 --batch 16").check().unwrap_err();
-    assert_eq!(error.to_string(), "--clients 100 is no multiple of --batch 16");
+    assert_eq!(error.to_string(), "--clients 100 is not a multiple of --batch 16");
     assert!(
         load("raw-get --clients 1 --batch 16 --rate 100").check().is_ok(),
-        "clients mean nothing there"
+        "an open loop should ignore --clients"
     );
     assert!(load("raw-get --seconds 0").check().is_err());
 }
@@ -119,12 +119,12 @@ fn options_that_say_nothing_to_a_workload_are_usage_errors() {
         (Workload::Tpcb, "--two-phase --branches 5", None),
         (Workload::YcsbA, "--over txn --pessimistic", None),
         (Workload::YcsbA, "--pessimistic", None),
-        (Workload::YcsbA, "--clients 3 --batch 2", Some("--clients 3 is no multiple")),
-        (Workload::YcsbA, "--over raw --pessimistic", Some("--pessimistic says nothing")),
-        (Workload::YcsbA, "--keys-per-txn 5", Some("--keys-per-txn says nothing to ycsb-a")),
-        (Workload::RawPut, "--two-phase", Some("--two-phase says nothing to raw-put")),
-        (Workload::TxnRead, "--pessimistic", Some("--pessimistic says nothing to txn-read")),
-        (Workload::TxnRead, "--over txn", Some("--over says nothing to txn-read")),
+        (Workload::YcsbA, "--clients 3 --batch 2", Some("--clients 3 is not a multiple")),
+        (Workload::YcsbA, "--over raw --pessimistic", Some("--pessimistic does not apply")),
+        (Workload::YcsbA, "--keys-per-txn 5", Some("--keys-per-txn does not apply to ycsb-a")),
+        (Workload::RawPut, "--two-phase", Some("--two-phase does not apply to raw-put")),
+        (Workload::TxnRead, "--pessimistic", Some("--pessimistic does not apply to txn-read")),
+        (Workload::TxnRead, "--over txn", Some("--over does not apply to txn-read")),
     ] {
         let checked = load(&format!("raw-get {options}")).check_for(workload);
         match error {

@@ -1,4 +1,5 @@
-//! Whole runs against an echo server in this process: real sockets, a fifth of a second each.
+//! End-to-end benchmark runs against an in-process echo server. Each run uses real sockets and
+//! lasts 200 ms.
 
 use std::{rc::Rc, time::Duration};
 
@@ -20,7 +21,7 @@ use crate::generator::{
     target::{Servers, Target, echo, snapshot::SnapshotReads, tikv::TikvTarget},
 };
 
-/// An echo server in this process, as target.
+/// Starts an in-process echo server and returns a target for it.
 async fn echo_target(workload: Workload, load: &LoadArgs) -> TikvTarget {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -31,7 +32,7 @@ async fn echo_target(workload: Workload, load: &LoadArgs) -> TikvTarget {
         .unwrap()
 }
 
-/// Runs the load of a command line for a fifth of a second.
+/// Runs the workload given by a command line for 200 ms.
 fn run_for_a_moment(line: &str) -> Measurement {
     let (workload, load) =
         parse_workload(&format!("{line} --keys 1000 --seconds 0.2 --warmup 0.02"));
@@ -45,8 +46,9 @@ fn run_for_a_moment(line: &str) -> Measurement {
     })
 }
 
-/// Measures windows until something was done: on a busy machine that may take some. Writes that end behind the window are
-/// known as well, and so is everything that was due in an open loop.
+/// Repeats the measurement until at least one operation is recorded, which may take several windows
+/// on a busy machine. Writes that complete after the window also count. An open loop never needs a
+/// retry, because it records every scheduled request.
 pub(super) async fn measure_some(
     workload: Workload,
     load: &LoadArgs,
@@ -69,7 +71,7 @@ pub(super) fn assert_healthy(measurement: &Measurement) -> Figures {
     assert_eq!(measurement.recording.latencies.is_empty(), figures.p50_us == 0);
     assert_eq!(
         figures.server_cpu_us_per_op, None,
-        "the server is this process: its costs are not known"
+        "server CPU should be unknown for an in-process server"
     );
     figures
 }
@@ -108,7 +110,7 @@ fn batches_of_every_workload() {
     ] {
         assert_healthy(&run_for_a_moment(&format!("{workload} --clients 64 --batch 16")));
     }
-    // One message at a time over one of four connections.
+    // Keep only one message in flight, so that just one connection is used.
     assert_healthy(&run_for_a_moment("raw-get --clients 16 --batch 16"));
     assert_healthy(&run_for_a_moment("raw-get --clients 1 --batch 1"));
 }
@@ -118,12 +120,12 @@ fn open_loops_keep_their_rate() {
     for line in ["raw-get --rate 1000", "raw-mixed --rate 1000 --batch 4 --arrivals constant"] {
         let measurement = run_for_a_moment(line);
         assert_healthy(&measurement);
-        // Every request that was due has a latency, whatever the machine did meanwhile.
+        // Every scheduled request has a latency sample, even if the machine stalled.
         let due = measurement.recording.latencies.len();
         if line.contains("constant") {
             assert_eq!(due, 200);
         } else {
-            assert!((120..=280).contains(&due), "{line}: {due} of 200 requests");
+            assert!((120..=280).contains(&due), "{line}: expected about 200 requests, got {due}");
         }
     }
 }
@@ -134,10 +136,11 @@ fn a_full_open_loop_sheds_and_says_so() {
     let figures = Figures::new(&measurement);
     assert!(figures.shed > 0);
     assert_eq!(figures.errors, 0);
-    // 20,000 were due; those that never began are in the histogram with their waiting time.
+    // About 20,000 requests were scheduled. Those that never started are recorded with their
+    // queueing time as latency.
     let due = measurement.recording.latencies.len();
-    assert!((19_000..=21_000).contains(&due), "{due} latencies");
-    assert!(figures.p50_us > 10_000, "waiting is latency: {} us", figures.p50_us);
+    assert!((19_000..=21_000).contains(&due), "expected about 20,000 latency samples, got {due}");
+    assert!(figures.p50_us > 10_000, "latency should include queueing time, but p50 is {} us", figures.p50_us);
 }
 
 #[test]
@@ -147,7 +150,8 @@ fn values_of_the_wrong_key_are_counted() {
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
     let figures = runtime.block_on(async {
         let target = echo_target(workload, &load).await;
-        // Asked with the checks of a real store, the echo server's values are wrong for all keys but one.
+        // The echo server always returns the value of key 0. With the checks used for a real store,
+        // reads of all other keys fail.
         let strict = Rc::new(Dataset::new(b"", load.keys, load.value_size));
         let target = target.with_dataset(strict);
         let generator = generator(workload, &load, &target);
@@ -158,7 +162,7 @@ fn values_of_the_wrong_key_are_counted() {
     });
     assert!(figures.error_kinds.checksum > 0);
     assert_eq!(figures.errors, figures.error_kinds.checksum);
-    assert!(figures.ops > 0, "those of key 0 are right");
+    assert!(figures.ops > 0, "reads of key 0 should succeed");
 }
 
 #[test]
@@ -171,7 +175,7 @@ fn a_server_that_is_gone_is_errors_not_a_hang() {
             .build_local(LocalOptions::default())
             .unwrap();
         let figures = runtime.block_on(async {
-            // Bound and closed again: nobody listens there.
+            // Bind a port and close it again to get an address with no listener.
             let address =
                 TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
             let dataset = Dataset::new(b"", load.keys, load.value_size);
@@ -193,7 +197,7 @@ fn a_server_that_is_gone_is_errors_not_a_hang() {
         });
         assert_eq!(figures.ops, 0);
         assert!(figures.error_kinds.rpc > 0, "{line}: {figures:?}");
-        // The loops pause after a failure.
+        // The loops back off after a failure, which bounds the error count.
         assert!(figures.errors < 10_000, "{line}: {} errors", figures.errors);
     }
 }

@@ -1,4 +1,5 @@
-//! Whole runs of transactions against a cluster of this process: real servers and sockets, data in memory, a moment each.
+//! Short end-to-end runs of the transactional workloads against an in-process cluster with real
+//! servers, real sockets and in-memory storage.
 
 use client::{Client, txn::Locking};
 use server::{Config, Roles, Server, config::EngineKind};
@@ -27,7 +28,7 @@ use crate::{
     },
 };
 
-/// A scheduler and a store.
+/// An in-process cluster with one scheduler and one store.
 struct Cluster {
     endpoints: Vec<String>,
     server: Option<Server>,
@@ -64,7 +65,7 @@ fn on_one_thread<T>(work: impl Future<Output = T>) -> T {
     runtime.block_on(work)
 }
 
-/// Runs a command line until something is done.
+/// Runs the workload given by a command line until at least one operation is recorded.
 async fn run_for_a_moment(cluster: &Cluster, line: &str) -> (Measurement, Report) {
     let line = format!("{line} --keys 500 --clients 8 --seconds 0.1 --warmup 0.01");
     let (workload, load) = parse_workload(&line);
@@ -93,7 +94,7 @@ fn every_workload_runs_in_every_way() {
             "sql-point",
             "sql-point --batch 4 --value-size 1000",
             "sql-index --batch 4",
-            // The cluster holds transactions by now.
+            // The cluster now holds transactional data, so YCSB defaults to the transactional API.
             "ycsb-a",
             "ycsb-d --batch 4",
             "ycsb-e --scan-limit 5",
@@ -120,7 +121,7 @@ fn keys_of_transactions_are_spread_over_regions() {
         let keys = types::KeyRange::new(stored("tinykv-bench:"), stored("tinykv-bench;"));
         assert_eq!(client.regions(keys, 10).await.unwrap().len(), 3);
 
-        // Such a cluster has room for raw data as well.
+        // An API V2 cluster also accepts raw data.
         let (_, load) = parse_workload("txn-read --keys 10");
         let puts = open_raw_puts(&load, &cluster.endpoints).await.unwrap();
         assert_eq!(puts.name(), "raw-put");
@@ -220,11 +221,11 @@ fn the_other_kind_of_data_is_refused_before_anything_is_measured() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
         let (_, report) = run_for_a_moment(&cluster, "ycsb-a").await;
-        assert_eq!(report.setting.transactions, None, "an empty cluster is asked for raw keys");
+        assert_eq!(report.setting.transactions, None, "YCSB should default to the raw API on an empty cluster");
         for line in ["txn-write", "txn-read", "tpcb", "ycsb-a --over txn"] {
             let (workload, load) = parse_workload(line);
             let opened = open(TargetName::Tinykv, workload, &load, &cluster.endpoints).await;
-            let error = opened.err().expect("the cluster holds raw data");
+            let error = opened.err().expect("a cluster with raw data should reject transactions");
             assert_eq!(error.code(), Code::KeyModeConflict, "{line}: {error}");
         }
     });

@@ -1,7 +1,7 @@
 //! Command-line options of the load generator.
 //!
-//! `-e` and `-o` are options of the whole command line and come in beside these. Every rule about how options go
-//! together is checked in one place, [`LoadArgs::check`], before anything is started.
+//! `-e` and `-o` are global `tinykv` options and are passed in separately. [`LoadArgs::check`]
+//! validates combinations of options before anything is started.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -21,61 +21,62 @@ use super::{
 };
 use crate::error::Error;
 
-/// Most keys: 2 GiB of them.
+/// The maximum number of keys. The key buffer then takes about 2 GiB.
 const KEYS_MAX: u64 = 50_000_000;
 
-/// Arguments of one run.
+/// Arguments for benchmarking a single target.
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
-    /// What to measure: the cluster at -e, a bare gRPC echo server, or etcd; the latter two are started here.
+    /// System to benchmark: the cluster given by -e, a no-op gRPC echo server, or etcd. The echo
+    /// server and etcd are started automatically.
     #[arg(long, value_enum, default_value_t = TargetName::Tinykv)]
     pub(crate) target: TargetName,
     #[command(flatten)]
     pub(crate) load: LoadArgs,
 }
 
-/// Arguments of a comparison.
+/// Arguments of `bench compare`.
 #[derive(Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// The mix of operations.
+    /// Workload to run.
     #[arg(value_enum)]
     pub(crate) workload: Workload,
-    /// What the cluster at -e is compared with.
-    #[arg(long, value_enum, value_name = "PEER")]
+    /// Baseline to compare the cluster given by -e against.
+    #[arg(long, value_enum, value_name = "BASELINE")]
     pub(crate) with: PeerName,
-    /// How often both are measured.
+    /// Number of rounds. Each round measures the cluster once and the baseline once.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
     #[command(flatten)]
     pub(crate) load: LoadArgs,
 }
 
-/// What load is put on.
+/// The system that receives the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TargetName {
-    /// The cluster at -e.
+    /// The tinykv or TiKV cluster given by -e.
     Tinykv,
-    /// A bare gRPC server that stores nothing: the floor.
+    /// A gRPC server that stores nothing, which measures RPC overhead alone.
     Echo,
-    /// etcd, started from PATH.
+    /// A temporary etcd cluster, started from the etcd binary in PATH.
     Etcd,
 }
 
-/// What a cluster is compared with.
+/// The baseline that `bench compare` measures the cluster against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum PeerName {
-    /// A bare gRPC server that stores nothing: the floor.
+    /// A gRPC server that stores nothing, which measures RPC overhead alone.
     Echo,
-    /// etcd, started from PATH.
+    /// A temporary etcd cluster, started from the etcd binary in PATH.
     Etcd,
-    /// Writes of single keys, without transactions, on the same cluster (storage.api v2).
+    /// Raw single-key writes on the same cluster (needs storage.api v2).
     RawPut,
-    /// KvGet of the same keys on the same cluster.
+    /// KvGet reads of the same keys on the same cluster.
     TxnRead,
 }
 
 impl PeerName {
-    /// The same as a target.
+    /// Returns the target that serves this baseline.
     pub(crate) fn target(self) -> TargetName {
         match self {
             PeerName::Echo => TargetName::Echo,
@@ -85,84 +86,89 @@ impl PeerName {
     }
 }
 
-/// How much load of which kind, and for how long.
+/// Options that define the type, intensity and duration of the load.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoadArgs {
-    /// Requests in flight, over all connections.
+    /// Number of concurrent requests, across all connections.
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = parse_count)]
     pub(crate) clients: usize,
-    /// Connections to each store (never more than clients).
+    /// Number of connections to each store. Capped at --clients unless --rate is set.
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = parse_count)]
     pub(crate) connections: usize,
-    /// Requests per BatchCommands message; unary requests without it. Clients must be a multiple. Messages of
-    /// transactions carry what there is to send, at most so many requests.
+    /// Send this many requests per BatchCommands message instead of using unary calls. --clients
+    /// must be a multiple of it. For transactions it is only an upper limit on the batch size.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) batch: Option<usize>,
-    /// How long to measure.
+    /// Duration of the measurement, in seconds.
     #[arg(long, default_value = "10", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
-    /// Load before that, which is not measured.
+    /// Duration of the unmeasured warm-up before the measurement, in seconds.
     #[arg(long, default_value = "1", value_name = "S", value_parser = parse_seconds)]
     pub(crate) warmup: Duration,
-    /// Begin so many requests per second, whatever the target does (open loop), instead of keeping clients busy.
+    /// Run an open loop that starts this many requests per second regardless of response times,
+    /// instead of a closed loop of --clients.
     #[arg(long, value_name = "R", value_parser = parse_rate)]
     pub(crate) rate: Option<f64>,
-    /// How the times of an open loop are drawn.
+    /// Distribution of request start times in an open loop (--rate).
     #[arg(long, value_enum, default_value_t = Arrivals::Poisson)]
     pub(crate) arrivals: Arrivals,
-    /// Unanswered requests at which an open loop begins no more (counted as shed).
+    /// Maximum requests in flight in an open loop (--rate). Further requests are delayed and
+    /// counted as shed.
     #[arg(long, default_value_t = 4096, value_name = "N", value_parser = parse_count)]
     pub(crate) outstanding: usize,
-    /// Number of keys.
+    /// Number of keys in the dataset.
     #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     pub(crate) keys: u64,
-    /// Which keys are asked for [default: uniform; zipfian in ycsb-*, latest in ycsb-d].
+    /// Key access distribution [default: uniform; zipfian in ycsb-*, latest in ycsb-d].
     #[arg(long, value_enum)]
     pub(crate) distribution: Option<Distribution>,
-    /// Bytes of a value, its checksum included.
+    /// Value size in bytes, including a 4-byte checksum.
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = parse_value_size)]
     pub(crate) value_size: usize,
-    /// Share of reads in raw-mixed and txn-mixed.
+    /// Percentage of reads in raw-mixed and txn-mixed.
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) read_percent: u8,
-    /// Pairs of one scan in raw-scan; at most so many in ycsb-e.
+    /// Number of pairs per scan in raw-scan, or the maximum per scan in ycsb-e.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) scan_limit: u32,
-    /// Everything random starts from it.
+    /// Random seed for key selection, values and request start times.
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub(crate) seed: u64,
-    /// Do not write the keys before reads are measured.
+    /// Skip loading the keys before a workload that reads them.
     #[arg(long)]
     pub(crate) no_load: bool,
-    /// The cluster's storage.api: v1, v1ttl or v2.
+    /// The cluster's storage.api setting: v1, v1ttl or v2.
     #[arg(long, default_value = "v1", value_name = "MODE")]
     pub(crate) api: ApiMode,
-    /// Process of the server, for its costs; found by itself on the same machine. May be repeated.
+    /// Process ID of a server whose CPU and memory usage to report. Local servers are detected
+    /// automatically. May be repeated.
     #[arg(long, value_name = "PID")]
     pub(crate) server_pid: Vec<u32>,
-    /// Where the server offers /metrics; the scheduler usually knows. May be repeated.
+    /// Status address of a server, used to read /metrics. Defaults to the addresses registered with
+    /// the scheduler. May be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) status: Vec<String>,
-    /// Members of the etcd cluster.
+    /// Number of members in the etcd cluster.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     pub(crate) members: u8,
-    /// Let etcd answer gets from what the leader has, without asking the others.
+    /// Use etcd's serializable reads, which the leader serves locally without contacting a quorum.
     #[arg(long)]
     pub(crate) stale_reads: bool,
-    /// Where etcd keeps its data meanwhile: the disk that the cluster uses. Default: the system's temporary folder.
+    /// Directory for etcd's temporary data, which should be on the same disk as the cluster's data.
+    /// Defaults to the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Worker threads of the echo server. Default: one per processor, as the product has.
+    /// Number of worker threads in the echo server. Defaults to one per CPU, like tinykv.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) echo_workers: Option<usize>,
     #[command(flatten)]
     pub(crate) txns: TxnArgs,
-    /// How the cluster is spoken with.
+    /// The TLS configuration for connections to the cluster.
     #[arg(skip)]
     pub(crate) security: Security,
 }
 
-/// What the command line has when nobody says anything.
+/// Uses the command-line default of every option.
 impl Default for LoadArgs {
     fn default() -> LoadArgs {
         LoadArgs::from_line("")
@@ -170,10 +176,10 @@ impl Default for LoadArgs {
 }
 
 impl LoadArgs {
-    /// The load that people would type so.
+    /// Parses load options from a command-line string.
     ///
     /// # Panics
-    /// It is a mistake: the line is part of the program.
+    /// Panics if the string is invalid. It is hard-coded by the caller, so that is a bug.
     pub(crate) fn from_line(line: &str) -> LoadArgs {
         #[derive(Parser)]
         struct Line {
@@ -181,14 +187,15 @@ impl LoadArgs {
             load: LoadArgs,
         }
         let words = std::iter::once("bench").chain(line.split_ascii_whitespace());
-        Line::try_parse_from(words).expect("a line of the program's own is right").load
+        Line::try_parse_from(words).expect("built-in command line should be valid").load
     }
 
-    /// The same as [`LoadArgs::check`], and that `workload` knows what to do with its options.
+    /// Runs [`LoadArgs::check`] and also checks that the given options apply to `workload`.
     pub(crate) fn check_for(&self, workload: Workload) -> Result<(), Error> {
         self.check_txn_options(workload)?;
         match workload {
-            // Their messages have no fixed size.
+            // Transactions use variable-size batches, so --clients need not be a multiple of
+            // --batch.
             Workload::TxnWrite | Workload::TxnMixed | Workload::Tpcb => {
                 LoadArgs { batch: None, ..self.clone() }.check()
             }
@@ -196,7 +203,8 @@ impl LoadArgs {
         }
     }
 
-    /// Refuses options that say nothing to `workload`: who gives one expects it to do something.
+    /// Rejects transaction options that do not apply to `workload`. Ignoring them silently would
+    /// mislead the user.
     fn check_txn_options(&self, workload: Workload) -> Result<(), Error> {
         let txns = &self.txns;
         let runs_txns = workload.api().or(txns.over) != Some(Api::Raw) && workload.ask().is_none();
@@ -209,33 +217,34 @@ impl LoadArgs {
             ("--over", txns.over.is_some(), workload.api().is_none()),
         ] {
             if is_given && !is_known {
-                return Err(Error::Usage(format!("{option} says nothing to {workload}")));
+                return Err(Error::Usage(format!("{option} does not apply to {workload}")));
             }
         }
         Ok(())
     }
 
-    /// Checks what clap cannot: options that do not go together.
+    /// Rejects invalid values and option combinations that clap cannot detect.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let usage = |text: String| Err(Error::Usage(text));
         if self.seconds.is_zero() {
-            return usage("--seconds must be above 0".to_owned());
+            return usage("--seconds must be greater than 0".to_owned());
         }
         if let Some(batch) = self.batch
             && self.rate.is_none()
             && !self.clients.is_multiple_of(batch)
         {
-            return usage(format!("--clients {} is no multiple of --batch {batch}", self.clients));
+            return usage(format!("--clients {} is not a multiple of --batch {batch}", self.clients));
         }
         Ok(())
     }
 
-    /// Connections to open: with fewer clients than connections the rest would be idle.
+    /// Returns the number of connections to open. A closed loop opens at most one per client, since
+    /// more would be idle.
     pub(crate) fn connections(&self) -> usize {
         if self.rate.is_some() { self.connections } else { self.connections.min(self.clients) }
     }
 
-    /// The window to measure, after `ramp` of load that is not measured.
+    /// Returns the plan for one measurement window, preceded by a warm-up of length `ramp`.
     pub(crate) fn plan(&self, ramp: Duration) -> Plan {
         let pace = match self.rate {
             None => Pace::Closed { in_flight: self.clients },
@@ -249,12 +258,13 @@ impl LoadArgs {
         Plan { pace, ramp, length: self.seconds }
     }
 
-    /// Which keys `workload` asks for.
+    /// Returns the key distribution: the --distribution option if given, otherwise the default for
+    /// `workload`.
     pub(crate) fn distribution(&self, workload: Workload) -> Distribution {
         self.distribution.unwrap_or_else(|| workload.distribution())
     }
 
-    /// The same, to draw them.
+    /// Returns a key chooser for the key distribution of `workload`.
     pub(crate) fn choice(&self, workload: Workload) -> Choice {
         match self.distribution(workload) {
             Distribution::Uniform => Choice::uniform(self.keys),
@@ -264,19 +274,20 @@ impl LoadArgs {
     }
 }
 
-/// Arguments of the echo server.
+/// Arguments of `bench echo-server`.
 #[derive(Debug, Args)]
 pub(crate) struct EchoServerArgs {
-    /// Where to listen; port 0 takes a free one. The address is the first line on standard output.
+    /// Address to listen on. Port 0 picks a free port. The bound address is printed as the first
+    /// line of standard output.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     pub(crate) listen: SocketAddr,
-    /// Bytes of the value that every get returns.
+    /// Size in bytes of the value returned for every get.
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = parse_value_size)]
     pub(crate) value_size: usize,
-    /// Worker threads. Default: one per processor.
+    /// Number of worker threads. Defaults to one per CPU.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) workers: Option<usize>,
-    /// End when standard input ends, that is, with the process that started this one.
+    /// Exit when standard input is closed, which happens when the parent process exits.
     #[arg(long)]
     pub(crate) until_stdin_ends: bool,
 }
@@ -284,7 +295,7 @@ pub(crate) struct EchoServerArgs {
 pub(crate) fn parse_count(text: &str) -> Result<usize, String> {
     match text.parse::<usize>() {
         Ok(count @ 1..=1_000_000) => Ok(count),
-        Ok(_) => Err("must be 1 to 1,000,000".to_owned()),
+        Ok(_) => Err("must be in the range 1 to 1,000,000".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -294,18 +305,18 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
         if duration <= Duration::from_secs(86_400) {
             Ok(duration)
         } else {
-            Err("must be at most a day".to_owned())
+            Err("must be at most one day".to_owned())
         }
     })
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {
     let rate: f64 =
-        text.parse().map_err(|_| "a number of requests per second is needed".to_owned())?;
+        text.parse().map_err(|_| "expected a number of requests per second".to_owned())?;
     if (0.001..=10_000_000.0).contains(&rate) {
         Ok(rate)
     } else {
-        Err("must be 0.001 to 10,000,000 per second".to_owned())
+        Err("must be in the range 0.001 to 10,000,000 requests per second".to_owned())
     }
 }
 
@@ -313,6 +324,6 @@ fn parse_value_size(text: &str) -> Result<usize, String> {
     let size: ByteSize = text.parse()?;
     match usize::try_from(size.bytes()) {
         Ok(bytes @ CHECKSUM_BYTES..=limits::VALUE_BYTES_MAX) => Ok(bytes),
-        _ => Err(format!("must be {CHECKSUM_BYTES} to {} bytes", limits::VALUE_BYTES_MAX)),
+        _ => Err(format!("must be in the range {CHECKSUM_BYTES} to {} bytes", limits::VALUE_BYTES_MAX)),
     }
 }

@@ -1,10 +1,11 @@
-//! Rows that hold sums, and what has to be true of them: the bank of `tpcb`, and the number of `contention`.
+//! Balance rows and their audit, used for the bank in `tpcb` and the counter in `contention`.
 //!
-//! The bank is that of TPC-B. A transfer adds an amount to an account, a teller and his branch, and writes it down in the
-//! history. So the sums of the four tables are the same at every moment, unless money was lost: [`Audit`] says whether.
+//! The bank follows TPC-B. A transfer adds an amount to an account, a teller and the teller's
+//! branch, and records the amount in the history table. The four tables therefore always have the
+//! same total unless a write was lost. [`Audit`] checks this.
 //!
-//! A row's value is `crc32c(key, payload)` in four little-endian bytes, then the payload: the sum in eight, and as many
-//! zeros as it takes to make the row as long as others.
+//! A row's value is `crc32c(key, payload)` as 4 little-endian bytes, followed by the payload. The
+//! payload is an 8-byte balance, zero-padded to the configured row size.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +15,16 @@ use serde::Serialize;
 use super::checksum::checksum;
 use crate::error::OpError;
 
-/// Tellers of a branch.
+/// The number of tellers per branch.
 pub(crate) const TELLERS: u64 = 10;
 
-/// Bytes of checksum and sum: the shortest row.
+/// The minimum row size: a checksum and a balance.
 const ROW_BYTES: usize = 12;
 
-/// Largest amount of a transfer, in either direction.
+/// The maximum absolute amount of a transfer.
 const AMOUNT_MAX: i64 = 99_999;
 
-/// One transfer. Its teller works at the branch.
+/// A bank transfer. The teller always belongs to the branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer {
     pub(crate) account: u64,
@@ -33,7 +34,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// A transfer in a bank of so many accounts and branches.
+    /// Generates a random transfer for a bank with the given numbers of accounts and branches.
     pub(crate) fn draw(accounts: u64, branches: u64, rng: &mut fastrand::Rng) -> Transfer {
         let teller = rng.u64(..branches * TELLERS);
         Transfer {
@@ -45,7 +46,7 @@ impl Transfer {
     }
 }
 
-/// The tables of a bank. In their order of keys.
+/// The bank's tables, in key order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Table {
     Accounts,
@@ -58,7 +59,7 @@ impl Table {
     pub(crate) const ALL: [Table; 4] =
         [Table::Accounts, Table::Branches, Table::History, Table::Tellers];
 
-    /// Its name in reports and keys.
+    /// Returns the table name used in reports and keys.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Table::Accounts => "accounts",
@@ -69,37 +70,37 @@ impl Table {
     }
 }
 
-/// A bank: banks of different sizes share nothing.
+/// The dimensions of a bank. They are part of every key, so banks of different sizes share no rows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bank {
     pub(crate) accounts: u64,
     pub(crate) branches: u64,
-    /// Bytes of a row, but of those of the history.
+    /// The row size in bytes. History rows are not padded to this size.
     pub(crate) row_bytes: usize,
 }
 
 impl Bank {
-    /// Where the keys of a table begin.
+    /// Returns the key prefix of `table`.
     pub(crate) fn prefix(&self, table: Table) -> String {
         format!("tinykv-bank:{}:{}:{}:", self.accounts, self.branches, table.name())
     }
 
-    /// Row number `index` of a table.
+    /// Returns the key of row `index` in `table`.
     pub(crate) fn key(&self, table: Table, index: u64) -> Bytes {
         format!("{}{index:010}", self.prefix(table)).into()
     }
 
-    /// What says that all rows have been written once.
+    /// Returns the marker key that is written once all initial rows are loaded.
     pub(crate) fn opened(&self) -> Bytes {
         format!("tinykv-bank:{}:{}:opened", self.accounts, self.branches).into()
     }
 
-    /// How many rows there are from the beginning.
+    /// Returns the number of initial rows.
     pub(crate) fn row_count(&self) -> u64 {
         self.accounts + self.branches * (1 + TELLERS)
     }
 
-    /// All of them, empty, in the order of their keys.
+    /// Returns all initial rows in key order, each with a zero balance.
     pub(crate) fn rows(self) -> impl Iterator<Item = (Bytes, Bytes)> {
         let tables = [
             (Table::Accounts, self.accounts),
@@ -116,7 +117,7 @@ impl Bank {
     }
 }
 
-/// The value of a row that holds `sum`, of `bytes` if that is not too short.
+/// Encodes a row with balance `sum`, zero-padded to at least `bytes` bytes.
 pub(crate) fn row(key: &[u8], sum: i64, bytes: usize) -> Bytes {
     let mut row = Vec::with_capacity(bytes.max(ROW_BYTES));
     row.put_u32_le(0);
@@ -127,7 +128,7 @@ pub(crate) fn row(key: &[u8], sum: i64, bytes: usize) -> Bytes {
     row.into()
 }
 
-/// What a row holds.
+/// Verifies a row's checksum and returns its balance.
 pub(crate) fn sum_of(key: &[u8], row: &[u8]) -> Result<i64, OpError> {
     let parts = row.split_first_chunk::<4>().and_then(|(stored, payload)| {
         let (sum, _) = payload.split_first_chunk::<8>()?;
@@ -136,21 +137,22 @@ pub(crate) fn sum_of(key: &[u8], row: &[u8]) -> Result<i64, OpError> {
     parts.ok_or(OpError::Mismatch)
 }
 
-/// What is there after a run, beside what was acknowledged.
+/// Compares the data found after a run with the acknowledged transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Audit {
-    /// The sum of each table.
+    /// The total balance of each table.
     pub(crate) sums: BTreeMap<&'static str, i64>,
-    /// Transactions of the run that are there.
+    /// The number of this run's transactions found in the data.
     pub(crate) found: u64,
-    /// Those that were acknowledged.
+    /// The number of transactions acknowledged as committed.
     pub(crate) acknowledged: u64,
-    /// Those that nobody knows about: each may be there or not.
+    /// The number of transactions with an unknown outcome. Each may or may not have committed.
     pub(crate) unknown: u64,
 }
 
 impl Audit {
-    /// Whether all that was acknowledged is there, nothing else, and nothing by half.
+    /// Returns true if all table totals match and the number of transactions found is consistent
+    /// with the acknowledged and unknown counts.
     pub(crate) fn agrees(&self) -> bool {
         let mut sums = self.sums.values();
         let first = sums.next();
@@ -164,9 +166,9 @@ impl std::fmt::Display for Audit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let sums: Vec<String> =
             self.sums.iter().map(|(name, sum)| format!("{name} {sum}")).collect();
-        write!(f, "{} transactions, {} acknowledged", self.found, self.acknowledged)?;
+        write!(f, "{} transactions found, {} acknowledged", self.found, self.acknowledged)?;
         if self.unknown > 0 {
-            write!(f, ", {} without an answer", self.unknown)?;
+            write!(f, ", {} with unknown outcome", self.unknown)?;
         }
         write!(f, "; {}", sums.join(", "))
     }
@@ -224,12 +226,12 @@ mod tests {
             unknown: 2,
         };
         assert!(audit(7, 7, 10).agrees() && audit(7, 7, 12).agrees());
-        assert!(!audit(7, 8, 10).agrees(), "a transaction is there by half");
-        assert!(!audit(7, 7, 9).agrees(), "an acknowledged one is not there");
-        assert!(!audit(7, 7, 13).agrees(), "one came out of nowhere");
+        assert!(!audit(7, 8, 10).agrees(), "audit should detect a partially applied transaction");
+        assert!(!audit(7, 7, 9).agrees(), "audit should detect a lost acknowledged transaction");
+        assert!(!audit(7, 7, 13).agrees(), "audit should detect an unexpected extra transaction");
         assert_eq!(
             audit(7, 8, 12).to_string(),
-            "12 transactions, 10 acknowledged, 2 without an answer; accounts 7, history 8"
+            "12 transactions found, 10 acknowledged, 2 with unknown outcome; accounts 7, history 8"
         );
     }
 }

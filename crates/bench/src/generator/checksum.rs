@@ -1,6 +1,7 @@
-//! The checksum that ties a value to its key.
+//! The value checksum. It covers both key and payload, so it also detects a value returned for the
+//! wrong key.
 
-/// Bytes of a value that are its checksum; also the shortest value.
+/// The size of the checksum in bytes, which is also the minimum value size.
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 pub(crate) fn checksum(key: &[u8], payload: &[u8]) -> u32 {

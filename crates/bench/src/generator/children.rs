@@ -1,30 +1,33 @@
-//! What benchmarks need to start servers of their own: ports, the disk that they are on, and their last words.
+//! Helpers for benchmarks that start their own server processes: port allocation, a data directory
+//! check and log inspection.
 
 use std::{fs, net::TcpListener, path::Path};
 
-/// Ports that nobody listens on. All are held until all are found, so that none comes twice.
+/// Returns `count` unused TCP ports. All listeners stay open until the last port is found, so the
+/// ports are distinct.
 pub(crate) fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
     let listeners: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<_>>()?;
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-/// In a file system in memory syncs cost nothing: figures would flatter who is there.
+/// Prints a warning if `directory` is on tmpfs, where fsync is free and results would be too
+/// optimistic.
 pub(crate) fn warn_if_in_memory(folder: &Path) {
     const TMPFS: i64 = 0x0102_1994;
     if rustix::fs::statfs(folder).is_ok_and(|stat| stat.f_type == TMPFS) {
         eprintln!(
-            "warning: {} lies in memory, where syncs cost nothing: choose --data-dir",
+            "warning: {} is on tmpfs, where fsync is free; use --data-dir to choose a directory on disk",
             folder.display()
         );
     }
 }
 
-/// The last line of a log.
+/// Returns the last line of a log file, or a placeholder if the file is empty or unreadable.
 pub(crate) fn last_line(log: &Path) -> String {
     let text =
         fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
-    text.lines().next_back().unwrap_or("it said nothing").to_owned()
+    text.lines().next_back().unwrap_or("no log output").to_owned()
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
-//! The clock of the load generator: what latencies are measured with.
+//! The clock used to measure latency.
 //!
-//! A load generator measures real time and nothing else, twice per request, so it reads the machine's clock without
-//! the indirection of `runtime::Clock`. This is the only place.
+//! The load generator only measures real time, and it reads the clock twice per request. It
+//! therefore uses the system clock directly instead of `runtime::Clock`. All other code in this
+//! crate must go through this module.
 
 use std::time::Instant;
 
-/// Now, on the monotonic clock.
-#[expect(clippy::disallowed_methods, reason = "latencies are real time; read twice per request")]
+/// Returns the current monotonic time.
+#[expect(clippy::disallowed_methods, reason = "latency is measured in real time, with two clock reads per request")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }

@@ -1,10 +1,12 @@
-//! The closed loop: a fixed number of requests in flight, the next begins when one ends. It finds capacity and the
-//! cost per request.
+//! The closed loop keeps a fixed number of requests in flight and starts a new one whenever one
+//! completes. It measures maximum throughput and cost per request.
 //!
-//! Its latencies are honest only about the loop itself: a stall holds back the requests that would have met it. Use
-//! the open loop ([`crate::generator::open_loop`]) to learn what users of a certain rate would see.
+//! Closed-loop latencies suffer from coordinated omission: a stall delays the requests that would
+//! have observed it. Use the open loop ([`crate::generator::open_loop`]) to measure the latency
+//! that users would see at a given request rate.
 //!
-//! Invariant: never more requests in flight than asked for, and as many as asked for while the target answers.
+//! Invariant: the number of requests in flight never exceeds the configured concurrency, and equals
+//! it while the target is responding.
 
 use std::{rc::Rc, time::Duration};
 
@@ -17,10 +19,11 @@ use super::{
 };
 use crate::error::OpError;
 
-/// Pause after a failure without answer, so that a target that is gone is not asked a million times a second.
+/// The delay after an RPC or region error. It keeps the loop from spinning on an unreachable
+/// target.
 const BACK_OFF: Duration = Duration::from_millis(10);
 
-/// Starts `in_flight` callers, spread evenly over the connections.
+/// Spawns `in_flight` client tasks, spread evenly over the connections.
 pub(crate) fn calls<C: Connection>(
     connections: &[C],
     in_flight: usize,
@@ -34,7 +37,8 @@ pub(crate) fn calls<C: Connection>(
 }
 
 async fn call_loop<C: Connection>(mut connection: C, shared: Rc<Shared>) {
-    // The end of one request is the beginning of the next: one reading of the clock per request.
+    // Use each request's end time as the next one's start time, to read the clock only once per
+    // request.
     let mut began = clock::now();
     while !shared.is_stopped() {
         let op = shared.next_op();
@@ -49,8 +53,8 @@ async fn call_loop<C: Connection>(mut connection: C, shared: Rc<Shared>) {
     }
 }
 
-/// Keeps `in_flight` requests under way in messages of `batch`, spread over the connections by whole messages.
-/// `in_flight` is a multiple of `batch`.
+/// Keeps `in_flight` requests in flight in messages of `batch` requests each. Whole messages are
+/// spread evenly over the connections. `in_flight` must be a multiple of `batch`.
 pub(crate) fn batches<B: BatchConnection>(
     connections: &[B],
     in_flight: usize,
@@ -109,11 +113,12 @@ async fn batch_loop<B: BatchConnection>(
     drop(guard);
 }
 
-/// Counts what is in flight as unanswered when its loop ends or is cancelled.
+/// A drop guard that records a connection's in-flight requests as unanswered when its loop exits or
+/// is cancelled.
 pub(crate) struct Abandon<'a, B: BatchConnection> {
-    /// Whose requests.
+    /// The connection that carries the requests.
     pub(crate) connection: &'a B,
-    /// Where they are counted.
+    /// The window state in which the requests are recorded.
     pub(crate) shared: &'a Rc<Shared>,
 }
 

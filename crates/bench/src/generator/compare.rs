@@ -1,9 +1,10 @@
-//! Two targets in turns: the only way in which rates of two systems may be compared on a shared machine.
+//! Compares two targets in alternating windows, which is the only reliable way to compare
+//! throughput on a shared machine.
 //!
-//! Both are open all the time; each gets one window to warm up, then windows alternate. A ratio is that of two
-//! neighbouring windows; the result is the median of the rounds' ratios, and their least. Rounds during which other
-//! virtual machines took more than 2 % of the processors are marked; they do not count as long as at least half of
-//! the rounds are quiet.
+//! Both targets stay open throughout. Each gets one warm-up window, and then the measurement
+//! windows alternate. A round is a pair of adjacent windows and yields one ratio. The report gives
+//! the median and the minimum ratio over all rounds. A round with more than 2% CPU steal is marked
+//! as noisy. Noisy rounds are excluded as long as at least half of the rounds are not noisy.
 
 use std::{fmt, time::Duration};
 
@@ -19,33 +20,35 @@ use super::{
 };
 use crate::error::Error;
 
-/// Share of stolen processor time above which a round is marked.
+/// The CPU steal percentage above which a round is marked as noisy.
 const STEAL_PERCENT_MAX: f64 = 2.0;
 
-/// Load before each window that is not measured: caches and queues of the other side's turn go away.
+/// The warm-up before each window. It lets caches and queues recover from the other target's
+/// window.
 const RAMP: Duration = Duration::from_millis(250);
 
-/// One round.
+/// The results of one round: one window on the target under test (`ours`) and one on the baseline
+/// (`theirs`).
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Round {
-    /// From 1.
+    /// The round number, starting at 1.
     pub(crate) round: u32,
-    /// Rate of ours by theirs.
+    /// Throughput relative to the baseline.
     pub(crate) ratio: Option<f64>,
-    /// Server's processor time per request, ours by theirs.
+    /// Server CPU time per request, relative to the baseline.
     pub(crate) cpu_ratio: Option<f64>,
     pub(crate) p50_ratio: Option<f64>,
     pub(crate) p99_ratio: Option<f64>,
-    /// The larger of the two windows' stolen shares.
+    /// The higher CPU steal percentage of the two windows.
     pub(crate) steal_percent: Option<f64>,
-    /// Whether that is too much.
+    /// Whether CPU steal exceeded `STEAL_PERCENT_MAX`.
     pub(crate) noisy: bool,
     pub(crate) ours: Figures,
     pub(crate) theirs: Figures,
 }
 
 impl Round {
-    /// The round of these two windows.
+    /// Computes a round's ratios from its two windows.
     pub(crate) fn new(round: u32, ours: Figures, theirs: Figures) -> Round {
         let steal_percent =
             Option::zip(ours.steal_percent, theirs.steal_percent).map(|(a, b)| a.max(b));
@@ -63,18 +66,18 @@ impl Round {
     }
 }
 
-/// What ours is compared with.
+/// Describes the baseline of a comparison.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Peer {
-    /// Its name.
+    /// The name of the baseline.
     pub(crate) with: &'static str,
-    /// Requests per message there; 0 for unary requests.
+    /// The baseline's requests per message, or 0 for unary requests.
     pub(crate) with_batch: usize,
-    /// Members of the etcd cluster.
+    /// The number of etcd members, if the baseline is etcd.
     pub(crate) with_members: Option<u8>,
 }
 
-/// The result of a comparison.
+/// The report of `bench compare`.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Comparison {
     #[serde(flatten)]
@@ -86,17 +89,17 @@ pub(crate) struct Comparison {
     pub(crate) cpu_ratio_median: Option<f64>,
     pub(crate) p50_ratio_median: Option<f64>,
     pub(crate) p99_ratio_median: Option<f64>,
-    /// Failed requests of all measured windows, both sides.
+    /// The number of failed requests on both targets, over all measured windows.
     pub(crate) errors: u64,
-    /// Rounds that were marked.
+    /// The number of rounds marked as noisy.
     pub(crate) noisy_rounds: usize,
-    /// Whether marked rounds were left out of the medians.
+    /// Whether noisy rounds were excluded from the medians.
     pub(crate) noisy_left_out: bool,
     pub(crate) rounds: Vec<Round>,
 }
 
 impl Comparison {
-    /// Sums up the rounds.
+    /// Summarises the rounds into a report.
     pub(crate) fn new(setting: Setting, peer: Peer, rounds: Vec<Round>) -> Comparison {
         let noisy_rounds = rounds.iter().filter(|round| round.noisy).count();
         let noisy_left_out = noisy_rounds * 2 <= rounds.len();
@@ -119,10 +122,11 @@ impl Comparison {
     }
 }
 
-/// Measures `ours` and `theirs` in turns. `generator` makes the operations of one window for a target.
+/// Measures `ours` and `theirs` in alternating windows. `generator` creates the operation stream
+/// for one window on a given target.
 ///
 /// # Errors
-/// Somebody interrupts: half a comparison is none.
+/// Returns `Interrupted` if a signal arrives. A partial comparison is not reported.
 pub(crate) async fn run(
     ours: &dyn Target,
     theirs: &dyn Target,
@@ -144,20 +148,21 @@ pub(crate) async fn run(
     }
     let mut results = Vec::new();
     for round in 1..=rounds {
-        let label = |target: &dyn Target| format!("round {round} of {rounds} {}", target.name());
+        let label = |target: &dyn Target| format!("round {round} of {rounds}: {}", target.name());
         let figures = window(ours, label(ours)).await?;
         results.push(Round::new(round, figures, window(theirs, label(theirs)).await?));
     }
     Ok(results)
 }
 
-/// `None` if one is not known or there is nothing to divide by.
+/// Returns `ours / theirs`, or `None` if either is unknown or `theirs` is not positive.
 fn ratio(ours: Option<f64>, theirs: Option<f64>) -> Option<f64> {
     let theirs = theirs.filter(|theirs| *theirs > 0.0)?;
     ours.map(|ours| ours / theirs)
 }
 
-/// The middle one, or the mean of the two in the middle.
+/// Returns the median, or `None` if `values` is empty. For an even count this is the mean of the
+/// two middle values.
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let upper = *values.get(values.len() / 2)?;
@@ -173,14 +178,14 @@ impl fmt::Display for Comparison {
             value.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.2}"))
         };
         writeln!(f, "{}", self.setting)?;
-        write!(f, "compared with {}", self.peer.with)?;
+        write!(f, "baseline: {}", self.peer.with)?;
         if let Some(members) = self.peer.with_members {
             write!(f, " ({members} members)")?;
         }
         writeln!(f)?;
         writeln!(
             f,
-            "  round       ours     theirs   ratio    cpu/op    cpu/op   ratio    p50 us    p50 us"
+            "                   throughput (ops/s)      server CPU per op (us)    p50 latency (us)\n  round     tinykv   baseline   ratio    tinykv  baseline   ratio    tinykv  baseline"
         )?;
         for round in &self.rounds {
             writeln!(
@@ -199,11 +204,11 @@ impl fmt::Display for Comparison {
             )?;
         }
         let (median, least) = (number(self.ratio_median), number(self.ratio_min));
-        writeln!(f, "  throughput   median ratio {median}, least {least}")?;
-        writeln!(f, "  cpu per op   median ratio {}", number(self.cpu_ratio_median))?;
+        writeln!(f, "  throughput   median ratio {median}, minimum {least}")?;
+        writeln!(f, "  CPU per op   median ratio {}", number(self.cpu_ratio_median))?;
         let (p50, p99) = (number(self.p50_ratio_median), number(self.p99_ratio_median));
-        writeln!(f, "  latency      median ratio of p50 {p50}, of p99 {p99}")?;
-        let left_out = if self.noisy_left_out { ", left out" } else { "" };
+        writeln!(f, "  latency      median p50 ratio {p50}, median p99 ratio {p99}")?;
+        let left_out = if self.noisy_left_out { ", excluded" } else { "" };
         let rounds = self.rounds.len();
         writeln!(f, "  noisy        {} of {rounds} rounds{left_out}", self.noisy_rounds)?;
         write!(f, "  errors       {}", self.errors)
@@ -220,7 +225,8 @@ mod tests {
         record::{Loop, Recorder},
     };
 
-    /// Figures of a second with this many requests of this latency, server time and steal.
+    /// Builds the results of a one-second window with the given request count, latency, server CPU
+    /// per request and CPU steal.
     fn figures(ops: u64, latency_us: u64, cpu_us: Option<u64>, steal_percent: f64) -> Figures {
         let start = clock::now();
         let mut recorder = Recorder::new(Loop::Closed, start, start + Duration::from_secs(1));
@@ -260,7 +266,8 @@ mod tests {
         }
     }
 
-    /// Rounds with these rates of ours against 100 of theirs, and this steal.
+    /// Builds a comparison from (throughput, CPU steal) pairs, one per round. The baseline always
+    /// runs at 100 ops/s.
     fn comparison(rounds: &[(u64, f64)]) -> Comparison {
         let rounds = (1..).zip(rounds).map(|(number, (ops, steal))| {
             Round::new(

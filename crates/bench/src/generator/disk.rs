@@ -1,5 +1,6 @@
-//! What the disk gives a store: syncs of a small log, alone and beside somebody who writes a large file. No server has a part
-//! in it, so that a store which is no slower than this is as fast as it can be there.
+//! Measures the fsync latency of a small log file, first on an idle disk and then while another
+//! thread writes a large file. No server is involved, so the result is the best that a store could
+//! achieve on this disk.
 
 use std::{
     fmt,
@@ -22,33 +23,34 @@ use super::{
 };
 use crate::error::Error;
 
-/// Bytes of the log, which is written round and round.
+/// The size of the log file, which is overwritten circularly.
 const LOG_BYTES: u64 = 16 << 20;
 
-/// What one sync of the log takes to the disk: a few dozen small writes.
+/// The bytes written to the log per fsync, about the size of a few dozen small writes.
 const LOG_WRITE_BYTES: usize = 16 << 10;
 
-/// Most bytes of the large file; from there on it is written anew.
+/// The maximum size of the large file. Writes wrap around to the start at this size.
 const FILE_BYTES: u64 = 1 << 30;
 
-/// How much of it is written before the next sync, as stores do with their tables.
+/// The bytes written to the large file per fsync. This mimics how a store writes SSTs.
 const FILE_WRITE_BYTES: usize = 1 << 20;
 
-/// Tells the files of one process apart.
+/// A counter that makes file names unique within this process.
 static FILES: AtomicU32 = AtomicU32::new(0);
 
 /// Arguments of `bench disk`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DiskArgs {
-    /// Where to write: up to a GiB, which is gone afterwards. Default: the system's temporary folder.
+    /// Directory on the disk to measure. Up to 1 GiB is written there and deleted afterwards.
+    /// Defaults to the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Length of each of the two measurements.
+    /// Duration of each of the two measurements, in seconds.
     #[arg(long, default_value = "5", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
 }
 
-/// The syncs of the log.
+/// The rate and latency of log fsyncs.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Syncs {
     pub(crate) per_second: f64,
@@ -61,30 +63,31 @@ pub(crate) struct Syncs {
 pub(crate) struct DiskReport {
     pub(crate) folder: PathBuf,
     pub(crate) seconds: f64,
-    /// Nobody else writes.
+    /// Log fsyncs with no concurrent writer.
     pub(crate) alone: Syncs,
-    /// While the large file is written.
+    /// Log fsyncs while the large file is being written.
     pub(crate) beside: Syncs,
-    /// How fast that goes, in millions of bytes.
+    /// The write throughput of the large file, in MB/s (10^6 bytes per second).
     pub(crate) mb_per_s: f64,
 }
 
 impl DiskReport {
-    /// How much longer the slowest hundredth of the syncs takes beside the large file.
+    /// Returns the p99 fsync latency during the large write, relative to an idle disk.
     pub(crate) fn p99_ratio(&self) -> f64 {
         self.beside.p99_us as f64 / self.alone.p99_us.max(1) as f64
     }
 }
 
-/// `tinykv bench disk`.
+/// Runs `tinykv bench disk`.
 pub(crate) async fn run(args: DiskArgs, json: bool) -> Result<(), Error> {
     print(&measure_disk(args.data_dir.as_deref(), args.seconds).await?, json)
 }
 
-/// Measures the disk below `folder` (the system's temporary folder by default), twice for `length`.
+/// Runs both measurements, each for `length`, in `directory` (the system's temporary directory by
+/// default).
 ///
 /// # Errors
-/// The disk refuses, or somebody interrupts.
+/// Returns `File` on an I/O error, or `Interrupted` if a signal arrives.
 pub(crate) async fn measure_disk(
     folder: Option<&Path>,
     length: Duration,
@@ -98,7 +101,7 @@ pub(crate) async fn measure_disk(
     unless_signalled(async {
         measured
             .await
-            .map_err(|error| Error::Machine { what: "a thread", source: io::Error::other(error) })?
+            .map_err(|error| Error::Machine { what: "run the disk benchmark thread", source: io::Error::other(error) })?
     })
     .await
 }
@@ -109,20 +112,20 @@ fn measure(folder: &Path, length: Duration) -> io::Result<DiskReport> {
         log.write_all_at(&[0; LOG_WRITE_BYTES], offset)?;
     }
     log.sync_all()?;
-    let alone = sync_for(&log, length, &Progress::new("alone"))?;
+    let alone = sync_for(&log, length, &Progress::new("idle disk"))?;
 
     let (file, is_over) = (nameless(folder)?, AtomicBool::new(false));
     thread::scope(|scope| {
         let writer = scope.spawn(|| write_until(&file, &is_over));
-        let beside = sync_for(&log, length, &Progress::new("beside a large file"));
+        let beside = sync_for(&log, length, &Progress::new("during large write"));
         is_over.store(true, Ordering::Relaxed);
-        let mb_per_s = writer.join().map_err(|_| io::Error::other("the writer panicked"))??;
+        let mb_per_s = writer.join().map_err(|_| io::Error::other("writer thread panicked"))??;
         let (folder, seconds) = (folder.to_owned(), length.as_secs_f64());
         Ok(DiskReport { folder, seconds, alone, beside: beside?, mb_per_s })
     })
 }
 
-/// A file that is gone with its last handle, however the process ends.
+/// Creates a file and unlinks it at once, so its space is freed however the process exits.
 fn nameless(folder: &Path) -> io::Result<File> {
     let number = FILES.fetch_add(1, Ordering::Relaxed);
     let path = folder.join(format!("tinykv-bench-disk-{}-{number}", std::process::id()));
@@ -131,7 +134,7 @@ fn nameless(folder: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Writes and syncs the log, a piece at a time.
+/// Repeatedly writes a chunk to the log and fsyncs it, for `length`.
 fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<Syncs> {
     let (mut latencies, mut offset): (Histogram<u64>, _) = (histogram(), 0);
     let began = clock::now();
@@ -150,9 +153,10 @@ fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<Syn
     })
 }
 
-/// Writes the large file, one piece at least; returns the rate.
+/// Writes the large file until `stop` is set, and returns the throughput in MB/s. Writes at least
+/// one chunk.
 fn write_until(file: &File, is_over: &AtomicBool) -> io::Result<f64> {
-    // Disks may take a shortcut for zeros.
+    // Use random data, because some disks optimise writes of zeros.
     let mut piece = vec![0; FILE_WRITE_BYTES];
     fastrand::Rng::with_seed(1).fill(&mut piece);
     let (began, mut written) = (clock::now(), 0);
@@ -168,15 +172,15 @@ fn write_until(file: &File, is_over: &AtomicBool) -> io::Result<f64> {
 
 impl fmt::Display for DiskReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}, {:.0} s each", self.folder.display(), self.seconds)?;
-        writeln!(f, "{:<28} {:>9} {:>9} {:>9}", "", "syncs/s", "p50 ms", "p99 ms")?;
-        let beside = format!("beside a file, {:.0} MB/s", self.mb_per_s);
-        for (what, syncs) in [("alone", &self.alone), (beside.as_str(), &self.beside)] {
+        writeln!(f, "{}, {:.0} s per measurement", self.folder.display(), self.seconds)?;
+        writeln!(f, "{:<28} {:>9} {:>9} {:>9}", "", "fsyncs/s", "p50 ms", "p99 ms")?;
+        let beside = format!("during {:.0} MB/s write", self.mb_per_s);
+        for (what, syncs) in [("idle disk", &self.alone), (beside.as_str(), &self.beside)] {
             let ms = |us: u64| us as f64 / 1e3;
             let Syncs { per_second, p50_us, p99_us } = *syncs;
             writeln!(f, "{what:<28} {per_second:>9.0} {:>9.2} {:>9.2}", ms(p50_us), ms(p99_us))?;
         }
-        write!(f, "p99 beside the file: {:.1} times", self.p99_ratio())
+        write!(f, "p99 during the large write is {:.1}x the idle p99", self.p99_ratio())
     }
 }
 
@@ -191,7 +195,7 @@ mod tests {
         let report = measure(&folder, Duration::from_millis(50)).unwrap();
         assert!(0.0 < report.alone.per_second && 0.0 < report.beside.per_second, "{report:?}");
         assert!(0.0 < report.mb_per_s && 0.0 < report.p99_ratio(), "{report:?}");
-        fs::remove_dir(&folder).expect("it is empty");
+        fs::remove_dir(&folder).expect("directory should be empty");
     }
 
     #[test]
@@ -205,11 +209,11 @@ mod tests {
             mb_per_s: 180.4,
         };
         let lines = [
-            "/data, 5 s each",
-            "                               syncs/s    p50 ms    p99 ms",
-            "alone                             1200      0.80      2.00",
-            "beside a file, 180 MB/s           1200      0.80     25.00",
-            "p99 beside the file: 12.5 times",
+            "/data, 5 s per measurement",
+            "                              fsyncs/s    p50 ms    p99 ms",
+            "idle disk                         1200      0.80      2.00",
+            "during 180 MB/s write             1200      0.80     25.00",
+            "p99 during the large write is 12.5x the idle p99",
         ];
         assert_eq!(report.to_string(), lines.join("\n"));
     }

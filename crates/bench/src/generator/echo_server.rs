@@ -1,11 +1,13 @@
-//! The bare echo server: what a gRPC server of this machine costs when it does nothing.
+//! A no-op echo server, which measures the cost of gRPC alone on this machine.
 //!
-//! It has the product's shape (tonic, multi-thread tokio, the same service, messages and windows) and none of its
-//! work: RawGet and KvGet answer one fixed value, RawPut nothing, RawScan the fixed pair as often as asked, BatchCommands the
-//! same for every command of the message, in the order of the requests. That is the floor that ratios refer to.
+//! It uses the same stack as a store (tonic, multi-threaded tokio, and the same service, messages
+//! and flow-control windows) but does no work. RawGet and KvGet return one fixed value, RawPut
+//! returns an empty response, and RawScan repeats one fixed pair up to the limit. BatchCommands
+//! handles each command the same way and responds in request order. The echo server is thus a lower
+//! bound on cost to compare stores against.
 //!
-//! It runs as a process of its own, so that its processor time is its own: the benchmark starts
-//! `tinykv bench echo-server` and reads the address from its first line.
+//! It runs in a separate process so that its CPU time can be measured separately. The benchmark
+//! starts `tinykv bench echo-server` and reads the address from its first line of output.
 
 use std::{io::Write, net::SocketAddr};
 
@@ -33,23 +35,23 @@ use super::{
 };
 use crate::error::Error;
 
-/// Pairs of one scan at most.
+/// The maximum number of pairs in a scan response.
 const SCAN_PAIRS_MAX: u32 = 10_000;
 
-/// Answers everything with the value of one key.
+/// A TiKV service that responds to every read with the same fixed value.
 #[derive(Clone, Debug)]
 pub(crate) struct Echo {
     pair: KvPair,
 }
 
 impl Echo {
-    /// Values of `value_bytes`, as the data set's key 0 has.
+    /// Creates a service that returns a valid `value_bytes`-byte value for the dataset's key 0.
     pub(crate) fn new(value_bytes: usize) -> Echo {
         let dataset = Dataset::new(b"", 1, value_bytes);
         let mut rng = fastrand::Rng::with_seed(0);
         let key = dataset.key(0);
         let value = Values::new(value_bytes, &mut rng).build(&key, &mut rng);
-        // Buffers of their own: a slice of a chunk would keep the chunk.
+        // Copy into separate buffers. A slice would keep its whole arena chunk alive.
         let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
         Echo { pair: KvPair { key, value, ..Default::default() } }
     }
@@ -70,13 +72,13 @@ impl Echo {
     }
 
     fn answer(&self, request: request::Request) -> response::Response {
-        use request::request::Cmd as Asked;
+        use request::request::Cmd as RequestCmd;
         use response::response::Cmd;
         let cmd = match request.cmd {
-            Some(Asked::RawGet(_)) => Cmd::RawGet(self.get()),
-            Some(Asked::Get(_)) => Cmd::Get(self.read()),
-            Some(Asked::RawPut(_)) => Cmd::RawPut(RawPutResponse::default()),
-            Some(Asked::RawScan(scan)) => Cmd::RawScan(self.scan(scan.limit)),
+            Some(RequestCmd::RawGet(_)) => Cmd::RawGet(self.get()),
+            Some(RequestCmd::Get(_)) => Cmd::Get(self.read()),
+            Some(RequestCmd::RawPut(_)) => Cmd::RawPut(RawPutResponse::default()),
+            Some(RequestCmd::RawScan(scan)) => Cmd::RawScan(self.scan(scan.limit)),
             _ => Cmd::Empty(BatchCommandsEmptyResponse::default()),
         };
         response::Response { cmd: Some(cmd) }
@@ -122,7 +124,7 @@ impl Tikv for Echo {
     }
 }
 
-/// Serves until the listener fails.
+/// Serves requests until the listener fails.
 pub(crate) async fn serve(
     listener: TcpListener,
     echo: Echo,
@@ -138,17 +140,17 @@ pub(crate) async fn serve(
         .await
 }
 
-/// Runs the echo server as this process: prints its address, then serves until it is killed, or until standard input
-/// ends if asked to.
+/// Runs the echo server in this process. Prints the listen address, then serves until the process
+/// is killed or, with `--until-stdin-ends`, until standard input is closed.
 ///
 /// # Errors
-/// It cannot listen there.
+/// Returns `Listen` if the address cannot be bound.
 pub(crate) fn run(args: &EchoServerArgs) -> Result<(), Error> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if let Some(workers) = args.workers {
         builder.worker_threads(workers);
     }
-    let machine = |source| Error::Machine { what: "threads", source };
+    let machine = |source| Error::Machine { what: "start the echo server", source };
     let runtime = builder.enable_all().build().map_err(machine)?;
     let result = runtime.block_on(async {
         let listen = |source| Error::Listen { address: args.listen.to_string(), source };
@@ -158,7 +160,7 @@ pub(crate) fn run(args: &EchoServerArgs) -> Result<(), Error> {
         writeln!(stdout, "{address}").and_then(|()| stdout.flush()).map_err(machine)?;
         let serve = tokio::spawn(serve(listener, Echo::new(args.value_size)));
         if args.until_stdin_ends {
-            // The end of the parent, however it comes, ends the pipe.
+            // The pipe closes when the parent process exits, even if it crashes.
             let end = tokio::task::spawn_blocking(|| {
                 std::io::copy(&mut std::io::stdin(), &mut std::io::sink())
             });

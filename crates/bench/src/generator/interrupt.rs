@@ -1,7 +1,7 @@
-//! How a person, or a supervisor, ends a benchmark early: SIGINT (Ctrl-C) or SIGTERM.
+//! Handles SIGINT (Ctrl-C) and SIGTERM, which stop a benchmark early.
 //!
-//! Programs that the benchmark starts are in process groups of their own, so that Ctrl-C reaches this process only:
-//! it still has to report what it measured, and then ends them itself.
+//! Child processes run in their own process groups, so Ctrl-C only reaches this process. It can
+//! then report its partial results before it stops the children.
 
 use std::future::Future;
 
@@ -9,7 +9,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::Error;
 
-/// Waits for the next signal. From the first call on, signals do not end the process by themselves.
+/// Waits for the next SIGINT or SIGTERM. After the first call, these signals no longer terminate
+/// the process.
 pub(crate) async fn signalled() {
     let mut terminate = signal(SignalKind::terminate()).ok();
     let terminated = async {
@@ -26,7 +27,7 @@ pub(crate) async fn signalled() {
     }
 }
 
-/// Does `work` unless a signal comes first.
+/// Runs `work` to completion, or returns `Interrupted` if a signal arrives first.
 pub(crate) async fn unless_signalled<T>(
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {

@@ -1,14 +1,17 @@
-//! The data set: which keys there are, which one is next, and values that prove that they belong to their key.
+//! The benchmark dataset: its keys, key selection, and self-verifying values.
 //!
-//! Keys have [`KEY_BYTES`] bytes, a common prefix and a decimal number, so that they sort by number. All of them lie
-//! in one buffer that is built once; taking one is a slice of it.
+//! A key is [`KEY_BYTES`] bytes long and consists of a common prefix and a zero-padded decimal
+//! index, so keys sort by index. All keys are built once in a single buffer and handed out as
+//! slices of it.
 //!
-//! A value is `crc32c(key, payload)` in four little-endian bytes, then the payload: random bytes, which no engine can
-//! compress. Whoever reads it needs the key and nothing else to tell a right value from a wrong, torn or misplaced one.
+//! A value is `crc32c(key, payload)` as 4 little-endian bytes, followed by a random, incompressible
+//! payload. A reader needs only the key to detect a corrupt, torn or misplaced value.
 //!
-//! The keys and values of a table of SQL layers are made of the same parts (`crate::generator::sql`).
+//! The SQL workloads embed the same indexes and values in table keys and rows
+//! (`crate::generator::sql`).
 //!
-//! Not here: what is done with a key ([`crate::generator::workload`]), and whether it is in the store ([`crate::generator::load`]).
+//! [`crate::generator::workload`] generates operations on the keys, and [`crate::generator::load`]
+//! writes them to the target.
 
 use std::cell::Cell;
 
@@ -21,42 +24,42 @@ use super::{
 };
 use crate::error::OpError;
 
-/// Length of every key, prefix included, unless it is one of a table.
+/// The length of a key, including its prefix. SQL table keys have their own length.
 pub(crate) const KEY_BYTES: usize = 40;
 
-/// What every key begins with, after the prefix.
+/// The string that follows the keyspace prefix in every key.
 const NAME: &[u8] = b"tinykv-bench:";
 
-/// Length of the values of an index's entries.
+/// The length of an index entry's value.
 const ENTRY_BYTES: usize = 8;
 
-/// A number above that of every key, those that workloads insert included.
+/// An upper bound on key indexes, including those of keys that workloads insert.
 const KEYS_END: u64 = 1 << 62;
 
-/// The exponent that benchmarks mean by "zipfian".
+/// The Zipf exponent that benchmarks such as YCSB conventionally use.
 const ZIPF_EXPONENT: f64 = 0.99;
 
-/// A prime above every number of keys: multiplying by it modulo that number maps ranks to keys one to one and puts
-/// the hot ones far apart.
+/// A prime larger than any key count. Multiplying a rank by it modulo the key count maps ranks to
+/// keys one-to-one and scatters the hot keys.
 const SPREAD: u64 = 2_147_483_647;
 
-/// Bytes of random payload that values are cut from.
+/// The size of the pool of random bytes that payloads are copied from.
 const POOL_BYTES: usize = 1 << 20;
 
-/// Values are built in chunks of this size.
+/// The size of the arena chunks that values are allocated from.
 const ARENA_BYTES: usize = 64 << 10;
 
-/// What keys look like.
+/// The format of a dataset's keys.
 #[derive(Clone, Debug)]
 enum Form {
-    /// This prefix, a name and a number.
+    /// The given prefix, followed by [`NAME`] and the key's index.
     Named(Bytes),
-    /// Those of a table.
+    /// The row keys or index keys of a SQL table.
     Table(Stored),
 }
 
 impl Form {
-    /// Appends key number `index`.
+    /// Appends the key with the given index to `out`.
     fn write_key(&self, index: u64, out: &mut Vec<u8>) {
         match self {
             Form::Table(stored) => stored.write_key(index, out),
@@ -72,32 +75,34 @@ impl Form {
     }
 }
 
-/// The keys, and how to tell whether a value is right.
+/// The benchmark's keys, and the information needed to verify their values.
 #[derive(Debug)]
 pub(crate) struct Dataset {
     keys: Bytes,
     key_bytes: usize,
     form: Form,
-    /// What every value begins with, before its checksum.
+    /// The row header that precedes the checksum in every value. Empty unless values are SQL rows.
     head: Bytes,
-    /// The key after every key of the benchmark, those of larger data sets included.
+    /// The exclusive upper bound of all benchmark keys, including those of larger datasets.
     end: Bytes,
     count: u64,
     value_bytes: usize,
-    /// The one key whose value every key has: the echo server stores nothing.
+    /// If set, every value is verified against this key instead of its own. Used for the echo
+    /// server, which returns one fixed value.
     fixed: Option<Bytes>,
 }
 
 impl Dataset {
-    /// `count` keys (at least one) that begin with `prefix`, with values of `value_bytes` (at least
-    /// [`CHECKSUM_BYTES`]).
+    /// Creates a dataset of `count` keys starting with `prefix`, with values of `value_bytes`
+    /// bytes. `count` must be at least 1 and `value_bytes` at least [`CHECKSUM_BYTES`].
     pub(crate) fn new(prefix: &[u8], count: u64, value_bytes: usize) -> Dataset {
         let end = types::key::prefix_end(&[prefix, NAME].concat()).into();
         let form = Form::Named(Bytes::copy_from_slice(prefix));
         Dataset::with_form(form, Bytes::new(), end, count, value_bytes)
     }
 
-    /// The same in a table. Entries of its index have values of [`ENTRY_BYTES`], whatever is asked for.
+    /// Creates a dataset stored in a SQL table. Index entries ignore `value_bytes` and always have
+    /// values of [`ENTRY_BYTES`] bytes.
     pub(crate) fn of_table(stored: Stored, count: u64, value_bytes: usize) -> Dataset {
         let value_bytes = if stored == Stored::Entries { ENTRY_BYTES } else { value_bytes };
         let mut end = Vec::new();
@@ -107,7 +112,7 @@ impl Dataset {
     }
 
     fn with_form(form: Form, head: Bytes, end: Bytes, count: u64, value_bytes: usize) -> Dataset {
-        assert!(count >= 1 && value_bytes >= CHECKSUM_BYTES, "checked with the arguments");
+        assert!(count >= 1 && value_bytes >= CHECKSUM_BYTES, "dataset needs at least one key and values large enough for a checksum");
         let mut keys = Vec::new();
         form.write_key(0, &mut keys);
         let key_bytes = keys.len();
@@ -118,22 +123,22 @@ impl Dataset {
         Dataset { keys: keys.into(), key_bytes, form, head, end, count, value_bytes, fixed: None }
     }
 
-    /// The same keys; every value is that of [`Dataset::key`] 0.
+    /// Makes the dataset expect the value of key 0 for every key.
     pub(crate) fn with_fixed_value(self) -> Dataset {
         Dataset { fixed: Some(self.key(0)), ..self }
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    /// Length of every value, without what makes a row of it.
+    /// Returns the value size, excluding any SQL row header.
     pub(crate) fn value_bytes(&self) -> usize {
         self.value_bytes
     }
 
-    /// What of a table it lies in.
+    /// Returns the part of the SQL table that holds the dataset, or `None` for plain keys.
     pub(crate) fn stored(&self) -> Option<Stored> {
         match self.form {
             Form::Named(_) => None,
@@ -141,7 +146,8 @@ impl Dataset {
         }
     }
 
-    /// Key number `index`. Those from [`Dataset::count`] on are there only if a workload has inserted them.
+    /// Returns the key with the given index. Keys at or above [`Dataset::count`] exist in the
+    /// target only if a workload has inserted them.
     pub(crate) fn key(&self, index: u64) -> Bytes {
         if self.count <= index {
             let mut key = Vec::with_capacity(self.key_bytes);
@@ -152,17 +158,18 @@ impl Dataset {
         self.keys.slice(start..start + self.key_bytes)
     }
 
-    /// The end of a scan that meets no other keys.
+    /// Returns an exclusive end key that confines a scan to benchmark keys.
     pub(crate) fn end(&self) -> &Bytes {
         &self.end
     }
 
-    /// Judges that there is no value under `key`: right only if its insertion may still be under way.
+    /// Checks a "not found" result for `key`. This is an error for a loaded key. It is acceptable
+    /// for a later key, whose insert may still be in flight.
     pub(crate) fn absent(&self, key: &[u8]) -> Result<(), OpError> {
         if *key <= self.key(self.count - 1)[..] { Err(OpError::Missing) } else { Ok(()) }
     }
 
-    /// Checks that `value` was written under `key`.
+    /// Verifies that `value` is intact and was written for `key`.
     pub(crate) fn verify(&self, key: &[u8], value: &[u8]) -> Result<(), OpError> {
         match value.strip_prefix(&self.head[..]) {
             Some(value) => self.verify_bare(key, value),
@@ -170,7 +177,7 @@ impl Dataset {
         }
     }
 
-    /// The same for a value that was taken out of its row.
+    /// Like [`Dataset::verify`], but for a value without its SQL row header.
     pub(crate) fn verify_bare(&self, key: &[u8], value: &[u8]) -> Result<(), OpError> {
         let key = self.fixed.as_deref().unwrap_or(key);
         let Some((stored, payload)) = value.split_first_chunk::<CHECKSUM_BYTES>() else {
@@ -184,23 +191,25 @@ impl Dataset {
     }
 }
 
-/// Builds values. Each is a slice of a larger chunk, so that one costs two copies and no allocation of its own.
+/// Builds values. Each value is a slice of an arena chunk, so it costs two copies and no
+/// allocation.
 #[derive(Debug)]
 pub(crate) struct Values {
     pool: Vec<u8>,
     arena: BytesMut,
     payload_bytes: usize,
-    /// What every value begins with.
+    /// The row header to prepend to every value.
     head: Bytes,
 }
 
 impl Values {
-    /// Those of a data set.
+    /// Creates a builder for the values of `dataset`.
     pub(crate) fn of(dataset: &Dataset, rng: &mut fastrand::Rng) -> Values {
         Values { head: dataset.head.clone(), ..Values::new(dataset.value_bytes, rng) }
     }
 
-    /// Values of `value_bytes` (at least [`CHECKSUM_BYTES`]).
+    /// Creates a builder for values of `value_bytes` bytes, which must be at least
+    /// [`CHECKSUM_BYTES`].
     pub(crate) fn new(value_bytes: usize, rng: &mut fastrand::Rng) -> Values {
         let payload_bytes = value_bytes - CHECKSUM_BYTES;
         let mut pool = vec![0; POOL_BYTES + payload_bytes];
@@ -208,13 +217,13 @@ impl Values {
         Values { pool, arena: BytesMut::new(), payload_bytes, head: Bytes::new() }
     }
 
-    /// A new value for `key`.
+    /// Builds a random value with a valid checksum for `key`.
     pub(crate) fn build(&mut self, key: &[u8], rng: &mut fastrand::Rng) -> Bytes {
         let offset = rng.usize(..POOL_BYTES);
         let payload = &self.pool[offset..offset + self.payload_bytes];
         let len = self.head.len() + CHECKSUM_BYTES + payload.len();
         if self.arena.capacity() < len {
-            // Takes the chunk back if no value of it is alive.
+            // `reserve` reuses the current chunk if all values sliced from it have been dropped.
             self.arena.reserve(ARENA_BYTES.max(len));
         }
         self.arena.put_slice(&self.head);
@@ -224,62 +233,64 @@ impl Values {
     }
 }
 
-/// Which key comes next.
+/// Chooses the key for the next operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Choice {
-    /// Every key alike.
+    /// All keys are equally likely.
     Uniform {
-        /// How many there are.
+        /// The number of keys.
         count: u64,
     },
-    /// Every key in turn, each in another part than the one before.
+    /// Cycles through all keys, moving to the next partition of the key range on each step.
     RoundRobin {
-        /// How many there are.
+        /// The number of keys.
         count: u64,
-        /// How many a part has.
+        /// The number of keys per partition.
         part: u64,
-        /// How many were taken.
+        /// The number of keys chosen so far.
         taken: Cell<u64>,
     },
-    /// Few keys take most requests.
+    /// A few hot keys receive most requests.
     Zipfian {
-        /// How many there are.
+        /// The number of keys.
         count: u64,
-        /// Which rank comes next.
+        /// The distribution of popularity ranks.
         ranks: Zipf,
     },
-    /// The newest keys take most requests.
+    /// The most recently inserted keys receive most requests.
     Latest {
-        /// How many there are.
+        /// The number of keys.
         count: u64,
-        /// How old the next one is.
+        /// The distribution of age ranks, where rank 1 is the newest key.
         ranks: Zipf,
     },
 }
 
 impl Choice {
-    /// Every key alike.
+    /// Creates a uniform chooser over `count` keys.
     pub(crate) fn uniform(count: u64) -> Choice {
         Choice::Uniform { count }
     }
 
-    /// Round and round over `parts` parts of `count` keys, a key of each.
+    /// Creates a chooser that divides `count` keys into `parts` partitions and takes one key from
+    /// each in turn.
     pub(crate) fn round_robin(count: u64, parts: u64) -> Choice {
         let part = (count / parts.clamp(1, count)).max(1);
         Choice::RoundRobin { count, part, taken: Cell::new(0) }
     }
 
-    /// Zipfian, 0.99; hot keys lie far apart.
+    /// Creates a Zipfian chooser (exponent 0.99) whose hot keys are scattered over the key range.
     pub(crate) fn zipfian(count: u64) -> Choice {
         Choice::Zipfian { count, ranks: Zipf::new(count, ZIPF_EXPONENT) }
     }
 
-    /// Zipfian, 0.99, from the newest key, which has the greatest number, to the oldest.
+    /// Creates a Zipfian chooser (exponent 0.99) that favours the newest keys, which have the
+    /// highest indexes.
     pub(crate) fn latest(count: u64) -> Choice {
         Choice::Latest { count, ranks: Zipf::new(count, ZIPF_EXPONENT) }
     }
 
-    /// The number of the next key.
+    /// Returns the index of the next key.
     pub(crate) fn index(&self, rng: &mut fastrand::Rng) -> u64 {
         match self {
             Choice::Uniform { count } => rng.u64(..*count),
@@ -354,7 +365,7 @@ mod tests {
         for position in [0, 3, 4, 255] {
             let mut damaged = value.to_vec();
             damaged[position] ^= 1;
-            assert!(dataset.verify(&one, &damaged).is_err(), "flipped bit in byte {position}");
+            assert!(dataset.verify(&one, &damaged).is_err(), "bit flip in byte {position} was not detected");
         }
         assert!(dataset.verify(&one, &value[..255]).is_err());
         assert!(dataset.verify(&one, b"").is_err());
@@ -406,10 +417,10 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(9);
         let taken: Vec<u64> = (0..100).map(|_| choice.index(&mut rng)).collect();
         assert_eq!(taken[..3], [0, 5, 10]);
-        assert_eq!(taken[19..22], [95, 1, 6], "the next key of each part");
+        assert_eq!(taken[19..22], [95, 1, 6], "second pass should take the next key of each partition");
         assert_eq!(taken.iter().copied().collect::<BTreeSet<_>>().len(), 100);
         let one = Choice::round_robin(7, 1_000);
-        assert!((0..50).all(|_| one.index(&mut rng) < 7), "more parts than keys");
+        assert!((0..50).all(|_| one.index(&mut rng) < 7), "index should stay in bounds with more partitions than keys");
     }
 
     #[test]

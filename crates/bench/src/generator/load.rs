@@ -1,7 +1,7 @@
-//! The data set gets into the target before reads are measured.
+//! Loads the dataset into the target before a workload that reads it.
 //!
-//! A sample of keys says whether it is there already: a second run against the same store need not write again. The
-//! sample's values must verify and have the wanted length. If one is missing, everything is written, in batches.
+//! A sample of keys is read first, so that repeated runs against the same store can skip loading.
+//! If any sampled key is missing or fails verification, the whole dataset is written in batches.
 
 use std::{cell::Cell, rc::Rc};
 
@@ -16,22 +16,22 @@ use super::{
 };
 use crate::error::{Error, OpError};
 
-/// Keys that are read to learn whether the data set is there.
+/// The number of random keys to read when checking whether the dataset is loaded.
 const SAMPLE: u64 = 64;
 
-/// Pairs of one batch.
+/// The maximum number of pairs per batch.
 const BATCH_PAIRS: usize = 256;
 
-/// Bytes of one batch, unless a single pair is larger.
+/// The maximum value bytes per batch. A larger value is sent in a batch by itself.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Batches in flight per connection.
+/// The number of batches in flight per connection.
 const BATCHES_PER_CONNECTION: usize = 4;
 
-/// Writes the keys unless they are there.
+/// Writes the dataset to the target unless it is already loaded.
 ///
 /// # Errors
-/// The target cannot be read or written.
+/// Returns `Load` if a read or write fails.
 pub(crate) async fn ensure<C: Connection>(
     connections: &[C],
     dataset: &Dataset,
@@ -54,7 +54,8 @@ async fn is_loaded<C: Connection>(
     for index in ends.into_iter().chain(random) {
         match connection.call(Op::Get { key: dataset.key(index) }).await {
             Ok(()) => {}
-            // Absent, or from a run with other values: all are written anew.
+            // The key is missing or holds an incompatible value from another run, so reload
+            // everything.
             Err(OpError::Missing | OpError::Mismatch) => return Ok(false),
             Err(error) => return Err(Error::Load(error.to_string())),
         }
@@ -76,10 +77,11 @@ async fn write_all<C: Connection>(
     write(connections, pairs, dataset.count(), dataset.value_bytes()).await
 }
 
-/// Writes `count` pairs, which ascend and have values of about `value_bytes`.
+/// Writes `count` pairs in batches. The pairs must be sorted by key, and `value_bytes` is their
+/// approximate value size.
 ///
 /// # Errors
-/// The target cannot be written.
+/// Returns `Load` if a write fails.
 pub(crate) async fn write<C: Connection>(
     connections: &[C],
     mut pairs: impl Iterator<Item = (Bytes, Bytes)>,

@@ -1,4 +1,4 @@
-//! Starts the closed or the open loop, as a plan requires.
+//! Starts the closed or open loop that a [`Plan`] selects.
 
 use std::rc::Rc;
 
@@ -11,7 +11,7 @@ use super::{
     window::{Pace, Plan, Shared},
 };
 
-/// Starts the loop on connections that carry one request at a time.
+/// Starts the load loop on unary connections.
 pub(crate) fn calls<C: Connection>(
     connections: &[C],
     plan: &Plan,
@@ -26,7 +26,7 @@ pub(crate) fn calls<C: Connection>(
     }
 }
 
-/// Starts the loop on streams whose messages carry up to `size` requests.
+/// Starts the load loop on batch streams, with up to `size` requests per message.
 pub(crate) fn batches<B: BatchConnection>(
     streams: &[B],
     size: usize,

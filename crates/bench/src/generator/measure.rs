@@ -1,8 +1,9 @@
-//! One window of measurement: start the load, let it settle, measure, stop, wait for what is in flight.
+//! Runs one measurement window: starts the load, warms up, measures, stops the load and drains
+//! in-flight requests.
 //!
-//! The window's moments are fixed beforehand. Processor time of both sides is read at the two edges, so costs and
-//! counts belong to the same stretch of time. What is in flight at the end gets a grace time; what is still not
-//! answered then is given up and counted as failed.
+//! The window's start and end times are fixed in advance. Server and client CPU time are sampled at
+//! both ends, so resource usage and request counts cover the same period. Requests still in flight
+//! at the end get a grace period. After that they are cancelled and counted as failed.
 
 use std::{rc::Rc, time::Duration};
 
@@ -19,38 +20,41 @@ use super::{
 };
 use crate::error::Error;
 
-/// How long requests that are in flight at the end may take.
+/// How long to wait for in-flight requests after the window ends.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How often progress is shown.
+/// The interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Turns of the scheduler that cancelled requests get to vanish.
+/// The maximum number of times to yield to the runtime while waiting for cancelled tasks to be
+/// dropped.
 const CANCEL_TURNS: usize = 10_000;
 
-/// What a window showed, costs included.
+/// The results of one window, including resource usage.
 #[derive(Clone, Debug)]
 pub(crate) struct Measurement {
-    /// What happened to the requests.
+    /// Request counts, latencies and errors.
     pub(crate) recording: Recording,
-    /// What the servers spent; `None` if their processes are not known.
+    /// The servers' resource usage, or `None` if their processes are unknown.
     pub(crate) server: Option<Costs>,
-    /// What this process spent.
+    /// The load generator's own resource usage.
     pub(crate) client: Option<Costs>,
-    /// Syncs of the servers per successful write; `None` if they do not say, or nothing was written.
+    /// Server fsyncs per successful write, or `None` if the metric is unavailable or nothing was
+    /// written.
     pub(crate) syncs_per_put: Option<f64>,
-    /// How often transactions began anew; `None`: there are none.
+    /// The number of transaction retries due to conflicts, or `None` if the target runs no
+    /// transactions.
     pub(crate) conflicts: Option<u64>,
-    /// Processor time that other virtual machines took, in percent.
+    /// CPU steal: the percentage of CPU time taken by other virtual machines.
     pub(crate) steal_percent: Option<f64>,
-    /// Whether a person ended the window early.
+    /// Whether a signal ended the window early.
     pub(crate) interrupted: bool,
 }
 
-/// Puts the load of `plan` on `target` and measures.
+/// Runs the load described by `plan` against `target` and measures it.
 ///
 /// # Errors
-/// The measurement was interrupted before it began.
+/// Returns `Interrupted` if a signal arrives during the warm-up.
 pub(crate) async fn measure(
     target: &dyn Target,
     generator: Generator,
@@ -111,7 +115,8 @@ pub(crate) async fn measure(
     let syncs_after = metrics::syncs(servers).await;
     let recording = match Rc::try_unwrap(shared) {
         Ok(shared) => shared.recorder.into_inner().finish(),
-        // Something still holds a cancelled request: take what was recorded, leave an empty recorder behind.
+        // A cancelled task still holds a reference. Take the recorded data and leave an empty
+        // recorder in its place.
         Err(shared) => shared.recorder.replace(Recorder::new(kind, start, start)).finish(),
     };
     let syncs_per_put = match (syncs_before, syncs_after) {
@@ -132,8 +137,8 @@ pub(crate) async fn measure(
     })
 }
 
-/// Ends the load: no request begins any more, those in flight get `grace` or until a signal comes, the rest is
-/// cancelled.
+/// Stops the load. No new requests start, and in-flight requests may finish until `grace` elapses
+/// or a signal arrives. Any that remain are cancelled.
 async fn stop(shared: &Rc<Shared>, workers: Vec<JoinHandle<()>>, grace: Duration) {
     shared.stopped.set(true);
     let impatient = async {
@@ -153,7 +158,8 @@ async fn stop(shared: &Rc<Shared>, workers: Vec<JoinHandle<()>>, grace: Duration
         }
         worker.abort();
     }
-    // Cancelled tasks are dropped by the scheduler, and count their requests as unanswered then.
+    // The runtime drops cancelled tasks asynchronously. Wait for that, because dropping a task
+    // records its requests as unanswered.
     for _ in 0..CANCEL_TURNS {
         if Rc::strong_count(shared) == 1 {
             break;

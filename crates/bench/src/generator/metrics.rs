@@ -1,6 +1,7 @@
-//! Counters that servers offer: how often they synced a file.
+//! Reads fsync counts from the servers' Prometheus metrics.
 //!
-//! Best effort, as in [`crate::generator::process`]: no answer means that the figure is unknown.
+//! Like [`crate::generator::process`], this is best effort. If a server does not respond, the count
+//! is reported as unknown.
 
 use std::time::Duration;
 
@@ -8,14 +9,14 @@ use client::shell::http;
 
 use super::target::Servers;
 
-/// Counters of syncs: our own, and the one that etcd's histogram of its log's syncs implies.
+/// The fsync counter names: tinykv's counter, and the sample count of etcd's WAL fsync histogram.
 const SYNC_COUNTERS: [&str; 2] =
     ["tinykv_storage_syncs_total", "etcd_disk_wal_fsync_duration_seconds_count"];
 
-/// How long a server may take to answer.
+/// The timeout for a metrics request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The syncs of all these servers together; `None` if one of them does not say.
+/// Returns the total fsync count of all servers, or `None` if any of them does not report it.
 pub(crate) async fn syncs(servers: &Servers) -> Option<f64> {
     let (mut sum, addresses) = (0.0, &servers.status);
     for address in addresses {
@@ -26,7 +27,7 @@ pub(crate) async fn syncs(servers: &Servers) -> Option<f64> {
     (!addresses.is_empty()).then_some(sum)
 }
 
-/// The sum of a counter over all its labels.
+/// Returns the sum of counter `name` over all label sets in the Prometheus `text`.
 fn counter(text: &str, name: &str) -> Option<f64> {
     text.lines()
         .filter_map(|line| {

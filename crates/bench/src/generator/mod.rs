@@ -1,7 +1,7 @@
-//! The load generator: workloads, targets, the loops that drive them, and reports.
+//! The load generator: workloads, targets, load loops and reports.
 //!
-//! [`run`] opens a [`target`] and calls [`measure`], which starts one of the [`loops`] on the operations of a
-//! [`workload`]. This module must not import [`crate::release`].
+//! [`run`] opens a [`target`] and calls [`measure`], which starts one of the [`loops`] to execute
+//! the operations of a [`workload`]. This module must not import [`crate::release`].
 
 pub(crate) mod args;
 pub(crate) mod bank;

@@ -1,4 +1,4 @@
-//! Opens the target of a workload and loads its keys.
+//! Opens the target for a workload and loads its keys.
 
 use std::rc::Rc;
 
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::error::Error;
 
-/// Opens a target and writes the keys to it if the workload reads them.
+/// Opens a target, and loads the dataset if the workload reads it.
 pub(crate) async fn open(
     name: TargetName,
     workload: Workload,
@@ -51,20 +51,20 @@ pub(crate) async fn open(
             Box::new(EtcdTarget::open(members, data_dir, dataset, connections, reads).await?)
         }
     };
-    // The echo server has every key from the start, which the sample shows.
+    // The echo server returns a valid value for every key, so the sample check skips loading there.
     if workload.reads() && !load.no_load {
         target.load(load.seed).await?;
     }
     Ok(target)
 }
 
-/// Opens the cluster whose schedulers are at `endpoints`, for raw requests.
+/// Opens the cluster with schedulers at `endpoints` as a target for raw requests.
 pub(crate) async fn open_cluster(
     load: &LoadArgs,
     endpoints: &[String],
 ) -> Result<TikvTarget, Error> {
     let prefix: &[u8] = match load.api {
-        // The raw keys of keyspace 0.
+        // The API V2 prefix for raw keys in keyspace 0.
         ApiMode::V2 => b"r\0\0\0",
         _ => b"",
     };
@@ -73,7 +73,8 @@ pub(crate) async fn open_cluster(
     TikvTarget::open(options, Rc::new(dataset)).await
 }
 
-/// The cluster for gets of the keys of `workload`, as transactions have left them by now.
+/// Opens the cluster as a target for KvGet reads of the keys of `workload`, from a current
+/// snapshot.
 pub(crate) async fn open_gets(
     workload: Workload,
     load: &LoadArgs,
@@ -84,7 +85,7 @@ pub(crate) async fn open_gets(
     open_reads(&cluster, endpoints, workload, load, Ask::Get).await
 }
 
-/// Opens the cluster for a workload of transactions, and writes the keys to it if they are read.
+/// Opens the cluster for a transactional workload, and loads the dataset if the workload reads it.
 async fn open_transactional(
     cluster: &Reached,
     endpoints: &[String],
@@ -109,7 +110,8 @@ async fn open_txns(
     Ok(target)
 }
 
-/// Opens the cluster to ask so for the keys of a workload, as transactions have left them by now.
+/// Opens the cluster as a target that reads the keys of `workload` from a current snapshot using
+/// `read_method`.
 async fn open_reads(
     cluster: &Reached,
     endpoints: &[String],

@@ -1,16 +1,18 @@
-//! The open loop: requests begin at the times of a seeded schedule, whatever the target does. It shows the latency
-//! that users of a certain rate would see.
+//! The open loop starts requests on a seeded schedule, regardless of how fast the target responds.
+//! It measures the latency that users would see at a given request rate.
 //!
-//! The one idea (no coordinated omission): latency counts from the moment at which a request was due, not from the
-//! one at which it could be sent. A stall of the target, and one of this process, is charged to every request that
+//! To avoid coordinated omission, latency is measured from the time a request was due, not from the
+//! time it was sent. A stall in the target or in this process is thus charged to every request that
 //! was due during it.
 //!
-//! Pacing: a tick of one millisecond releases everything that is due by then; nothing spins, because on a small
-//! machine a spinning client takes the server's processor. So latencies carry up to a millisecond of pacing.
+//! A 1 ms timer releases all requests that are due. The loop never spins, because on a small
+//! machine that would take CPU from the server. Latencies therefore include up to 1 ms of pacing
+//! delay.
 //!
-//! A request that is due while too many are outstanding is counted as shed, begins as soon as there is room, and has
-//! its waiting time in its latency; if it never begins, its waiting time is its latency. Any shed request says that
-//! the target did not keep up.
+//! A request that is due while the in-flight limit is reached is counted as shed. It starts as soon
+//! as a slot is free, and its latency includes the queueing time. If it never starts, the queueing
+//! time alone is recorded as its latency. Any shed request means that the target could not sustain
+//! the rate.
 
 use std::{
     cell::{Cell, RefCell},
@@ -31,26 +33,27 @@ use super::{
     window::{Arrivals, Shared},
 };
 
-/// How often due requests are released.
+/// The interval at which due requests are released.
 const TICK: Duration = Duration::from_millis(1);
 
-/// The times at which requests are due.
+/// The sequence of times at which requests are due.
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     arrivals: Arrivals,
     rate: f64,
     rng: fastrand::Rng,
     start: Instant,
-    /// Number of the next request.
+    /// The sequence number of the next request.
     index: u64,
-    /// When it is due, after the start.
+    /// The due time of the next request, relative to `start`.
     offset: Duration,
 }
 
 impl Schedule {
-    /// `rate` requests per second (above 0) from `start` on.
+    /// Creates a schedule of `rate` requests per second beginning at `start`. `rate` must be
+    /// positive.
     pub(crate) fn new(arrivals: Arrivals, rate: f64, seed: u64, start: Instant) -> Schedule {
-        assert!(rate > 0.0, "checked with the arguments");
+        assert!(rate > 0.0, "request rate must be positive");
         Schedule {
             arrivals,
             rate,
@@ -61,18 +64,20 @@ impl Schedule {
         }
     }
 
-    /// When the next request is due.
+    /// Returns the time at which the next request is due.
     fn next_due(&self) -> Instant {
         self.start + self.offset
     }
 
-    /// Goes on to the request after it.
+    /// Advances to the following request.
     fn advance(&mut self) {
         self.index += 1;
         self.offset = match self.arrivals {
-            // From the number, not from the last one: rounding does not add up.
+            // Compute the offset from the sequence number so that rounding errors do not
+            // accumulate.
             Arrivals::Constant => Duration::from_secs_f64(self.index as f64 / self.rate),
-            // 1 - f is above 0, so the logarithm is finite.
+            // The random number is in [0, 1), so the logarithm's argument is positive and the
+            // result is finite.
             Arrivals::Poisson => {
                 self.offset + Duration::from_secs_f64(-(1.0 - self.rng.f64()).ln() / self.rate)
             }
@@ -80,11 +85,12 @@ impl Schedule {
     }
 }
 
-/// Decides which requests begin now. Knows no clock and no target.
+/// Decides which requests to start. It does no I/O and does not read the clock.
 #[derive(Debug)]
 struct Pacer {
     schedule: Schedule,
-    /// Runs ahead of `schedule` while there is no room: the first request not yet counted as shed.
+    /// A cursor at the first request not yet counted as shed. It runs ahead of `schedule` while the
+    /// in-flight limit is reached.
     shed: Option<Schedule>,
 }
 
@@ -93,8 +99,9 @@ impl Pacer {
         Pacer { schedule, shed: None }
     }
 
-    /// Moves the due times of at most `room` requests that are due at `now` to `release`, and those of requests that
-    /// are due, have no room, and were not reported before to `shed`.
+    /// Appends the due times of up to `free_slots` requests that are due at `now` to `release`.
+    /// Appends the due times of all other due requests to `shed`, unless an earlier call already
+    /// reported them.
     fn release(
         &mut self,
         now: Instant,
@@ -119,7 +126,7 @@ impl Pacer {
         }
     }
 
-    /// The due times, before `end`, of requests that were never released.
+    /// Returns the due times of all requests that were due before `end` but never released.
     fn rest(mut self, end: Instant) -> impl Iterator<Item = Instant> {
         std::iter::from_fn(move || {
             let due = self.schedule.next_due();
@@ -129,7 +136,7 @@ impl Pacer {
     }
 }
 
-/// Releases due requests to `begin` until the window's end.
+/// Passes due requests to `begin` on every tick until the window ends.
 async fn pace(
     schedule: Schedule,
     outstanding_max: usize,
@@ -143,7 +150,7 @@ async fn pace(
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while !shared.is_stopped() {
         tick.tick().await;
-        // A late tick must not begin requests that were due after the window.
+        // A late tick must not start requests that were due after the window ended.
         let now = clock::now().min(shared.end());
         let room = outstanding_max.saturating_sub(shared.in_flight());
         pacer.release(now, room, &mut release, &mut shed);
@@ -159,7 +166,7 @@ async fn pace(
     });
 }
 
-/// Starts the loop on connections that carry one request per clone.
+/// Starts the open loop on unary connections.
 pub(crate) fn calls<C: Connection>(
     connections: &[C],
     schedule: Schedule,
@@ -169,7 +176,8 @@ pub(crate) fn calls<C: Connection>(
     let connections = connections.to_vec();
     let shared = shared.clone();
     vec![spawn_local(async move {
-        // Callers that are not used at the moment; there are never more than requests outstanding.
+        // A pool of idle connection clones. It never grows beyond the peak number of requests in
+        // flight.
         let idle: Rc<RefCell<Vec<C>>> = Rc::default();
         let mut requests = JoinSet::new();
         let mut next = 0;
@@ -195,7 +203,7 @@ pub(crate) fn calls<C: Connection>(
     })]
 }
 
-/// Starts the loop on connections whose messages carry up to `batch` requests.
+/// Starts the open loop on batch connections, with up to `batch` requests per message.
 pub(crate) fn batches<B: BatchConnection>(
     connections: &[B],
     batch: usize,
@@ -240,16 +248,16 @@ pub(crate) fn batches<B: BatchConnection>(
     tasks
 }
 
-/// One connection of the loop in batches.
+/// The per-connection state of a batched open loop.
 struct Lane<B> {
     connection: B,
     in_flight: Cell<usize>,
-    /// No request will be added.
+    /// Set once no more requests will be started on this connection.
     last: Cell<bool>,
     changed: Notify,
 }
 
-/// Records the ends of a connection's requests.
+/// Records a connection's completed requests until the lane is closed and has none in flight.
 async fn drain<B: BatchConnection>(lane: Rc<Lane<B>>, shared: Rc<Shared>) {
     let _guard = Abandon { connection: &lane.connection, shared: &shared };
     let mut completions = Vec::new();
@@ -302,7 +310,7 @@ mod tests {
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let variance =
             gaps.iter().map(|gap| (gap - mean) * (gap - mean)).sum::<f64>() / gaps.len() as f64;
-        // An exponential distribution has its mean as its standard deviation.
+        // The standard deviation of an exponential distribution equals its mean.
         assert!((mean - 1.0).abs() < 0.02, "mean gap {mean} ms");
         assert!((variance - 1.0).abs() < 0.05, "variance {variance}");
         assert_eq!(times[..100], due_times(schedule(5), 100)[..]);
@@ -317,7 +325,7 @@ mod tests {
         pacer.release(start, 100, &mut release, &mut shed);
         assert_eq!(release, [start]);
         release.clear();
-        // The next tick comes 10 ms late: ten requests, each with its own due time.
+        // The next tick is 10 ms late. It releases ten requests, each with its original due time.
         pacer.release(start + ms(10), 100, &mut release, &mut shed);
         assert_eq!(release, (1..=10).map(|i| start + ms(i)).collect::<Vec<_>>());
         assert!(shed.is_empty());
@@ -332,18 +340,18 @@ mod tests {
         assert_eq!(release.len(), 2);
         let first = shed.clone();
         assert!(first.len() > 20 && first[0] > release[1], "{} shed", first.len());
-        // The same ones are not reported again, only what became due since.
+        // Only requests that became due since the last call are reported as shed.
         shed.clear();
         pacer.release(start + ms(60), 0, &mut Vec::new(), &mut shed);
         assert!(!shed.is_empty() && shed[0] > first[first.len() - 1]);
-        // Room again: they begin in order, with the times at which they were due.
+        // Once slots are free, the shed requests start in order with their original due times.
         let all = [first, shed.clone()].concat();
         release.clear();
         shed.clear();
         pacer.release(start + ms(60), 1_000, &mut release, &mut shed);
         assert_eq!(release, all);
         assert!(shed.is_empty());
-        // A second stall is reported anew.
+        // A second stall reports newly shed requests again.
         pacer.release(start + ms(100), 0, &mut Vec::new(), &mut shed);
         assert!(shed.iter().all(|due| start + ms(60) < *due && *due <= start + ms(100)));
     }

@@ -1,8 +1,8 @@
-//! What processes cost, and which process serves a port: read from `/proc`.
+//! Reads process resource usage from `/proc`, and finds the process that listens on a port.
 //!
-//! Processor time comes in ticks of 10 ms, which is exact enough over windows of seconds. Everything here is best
-//! effort: a process that is gone, on another machine or somebody else's yields `None`, never an error, and the
-//! report says that the figure is unknown.
+//! CPU time has a resolution of 10 ms, which is enough for windows of several seconds. All
+//! functions are best effort. A process that has exited, runs on another machine or belongs to
+//! another user yields `None` rather than an error, and the report shows the value as unknown.
 
 use std::{
     fs,
@@ -11,19 +11,19 @@ use std::{
     time::Duration,
 };
 
-/// Resources that processes have used or hold.
+/// The resource usage of one or more processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Costs {
-    /// Processor time, user and system.
+    /// User plus system CPU time.
     pub(crate) cpu: Duration,
-    /// Bytes handed to the disk; `None` where the machine does not tell.
+    /// Bytes written to disk, or `None` if the kernel does not report them.
     pub(crate) written_bytes: Option<u64>,
-    /// Resident memory.
+    /// Resident memory in bytes.
     pub(crate) resident_bytes: u64,
 }
 
 impl Costs {
-    /// What was used between two readings. Memory is that of the later one.
+    /// Returns the usage between two samples. Resident memory is taken from the later sample.
     pub(crate) fn between(before: Option<Costs>, after: Option<Costs>) -> Option<Costs> {
         let (before, after) = (before?, after?);
         Some(Costs {
@@ -35,10 +35,12 @@ impl Costs {
     }
 }
 
-/// Ticks of a second in `/proc`: a constant of the kernel's interface on every architecture of today.
+/// The CPU time ticks per second in `/proc` (`USER_HZ`), a fixed part of the kernel ABI on all
+/// current architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// The costs of these processes together; `None` if there are none or one of them cannot be read.
+/// Returns the combined usage of the processes, or `None` if `pids` is empty or any process cannot
+/// be read.
 pub(crate) fn costs(pids: &[u32]) -> Option<Costs> {
     let read = |pid, file| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
     let mut sum = Costs { written_bytes: Some(0), ..Costs::default() };
@@ -53,33 +55,34 @@ pub(crate) fn costs(pids: &[u32]) -> Option<Costs> {
     (!pids.is_empty()).then_some(sum)
 }
 
-/// The most memory that each of these processes ever had, or has had since [`forget_peak`], together; `None` if one of them
-/// cannot be read.
+/// Returns the sum of the processes' peak resident memory since they started or since the last
+/// [`reset_peak`]. Returns `None` if `pids` is empty or any process cannot be read.
 pub(crate) fn peak_bytes(pids: &[u32]) -> Option<u64> {
     let peak = |pid| parse_kib(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?, "VmHWM:");
     let peaks: Option<Vec<u64>> = pids.iter().map(peak).collect();
     peaks.filter(|peaks| !peaks.is_empty()).map(|peaks| peaks.iter().sum())
 }
 
-/// From now on the peak of these processes is that of the time to come. Somebody else's keep theirs.
+/// Resets the processes' peak resident memory. Has no effect on processes owned by another user.
 pub(crate) fn forget_peak(pids: &[u32]) {
-    /// See proc(5), `/proc/pid/clear_refs`.
+    /// The command that resets the peak RSS. See `/proc/pid/clear_refs` in proc(5).
     const PEAK: &str = "5";
     for pid in pids {
         let _ = fs::write(format!("/proc/{pid}/clear_refs"), PEAK);
     }
 }
 
-/// User and system time in `/proc/PID/stat`.
+/// Parses user plus system CPU ticks from `/proc/PID/stat`.
 fn parse_cpu_ticks(text: &str) -> Option<u64> {
-    // The second field is the program's name in parentheses and may contain spaces and parentheses itself.
+    // The second field is the command name in parentheses, which may itself contain spaces and
+    // parentheses.
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
-    // The first of these is field 3 of proc(5): utime is 14, stime 15.
+    // `fields` starts at field 3 in the numbering of proc(5). Fields 14 and 15 are utime and stime.
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     Some(field(14)? + field(15)?)
 }
 
-/// Resident memory in `/proc/PID/status`.
+/// Parses resident memory from `/proc/PID/status`.
 fn parse_resident_bytes(text: &str) -> Option<u64> {
     parse_kib(text, "VmRSS:")
 }
@@ -93,7 +96,7 @@ fn parse_written_bytes(text: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.trim().parse().ok()
 }
 
-/// Processor time of the whole machine.
+/// System-wide CPU time, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MachineTicks {
     total: u64,
@@ -101,7 +104,7 @@ pub(crate) struct MachineTicks {
 }
 
 impl MachineTicks {
-    /// Since the machine's start.
+    /// Reads the CPU ticks accumulated since boot.
     pub(crate) fn read() -> Option<MachineTicks> {
         MachineTicks::parse(&fs::read_to_string("/proc/stat").ok()?)
     }
@@ -110,11 +113,12 @@ impl MachineTicks {
         let line = text.lines().find_map(|line| line.strip_prefix("cpu "))?;
         let fields: Vec<u64> =
             line.split_ascii_whitespace().map_while(|field| field.parse().ok()).collect();
-        // user nice system idle iowait irq softirq steal; guest time, behind them, is part of user.
+        // The fields are user, nice, system, idle, iowait, irq, softirq and steal. The guest fields
+        // that follow are already included in user time.
         Some(MachineTicks { total: fields.get(..8)?.iter().sum(), stolen: fields[7] })
     }
 
-    /// How much other virtual machines took between two readings.
+    /// Returns the percentage of CPU time stolen by other virtual machines between two samples.
     pub(crate) fn steal_percent(
         before: Option<MachineTicks>,
         after: Option<MachineTicks>,
@@ -125,11 +129,12 @@ impl MachineTicks {
     }
 }
 
-/// The process of this machine that listens at `address` (host:port). `None`: another machine, or not to be seen.
-/// This process itself is no answer: its costs are the client's.
+/// Returns the PID of the local process that listens on `address` (host:port), or `None` if it is
+/// remote or not visible. Never returns this process's PID, because its usage is reported as the
+/// client's.
 pub(crate) fn listener(address: &str) -> Option<u32> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).ok());
-    // A host name may have several addresses, and the server listens on one of them.
+    // A host name may resolve to several addresses, of which the server may listen on only one.
     let inode = resolve(address).filter(|address| is_local(address.ip())).find_map(|address| {
         tables.iter().flatten().find_map(|table| listening_inode(table, address))
     })?;
@@ -150,17 +155,17 @@ fn resolve(address: &str) -> impl Iterator<Item = SocketAddr> {
     std::net::ToSocketAddrs::to_socket_addrs(address).into_iter().flatten()
 }
 
-/// An address is this machine's if a socket can be bound to it.
+/// Returns true if `ip` is a local address, which is tested by binding a socket to it.
 fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
 }
 
-/// Finds the socket that listens at `address`, or at its port on every interface, in the text of `/proc/net/tcp` or
-/// `tcp6`.
+/// Returns the inode of the socket that listens on `address`, or on the wildcard address with the
+/// same port. `table` is the content of `/proc/net/tcp` or `/proc/net/tcp6`.
 fn listening_inode(table: &str, address: SocketAddr) -> Option<u64> {
     const LISTEN: &str = "0A";
     table.lines().skip(1).find_map(|line| {
-        // sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode
+        // Columns: sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         if *fields.get(3)? != LISTEN {
             return None;
@@ -174,7 +179,8 @@ fn listening_inode(table: &str, address: SocketAddr) -> Option<u64> {
     })
 }
 
-/// An address as the kernel prints it: 32-bit words in the machine's byte order.
+/// Parses an IP address from `/proc/net/tcp`, where it is printed as hexadecimal 32-bit words in
+/// host byte order.
 fn parse_proc_ip(text: &str) -> Option<IpAddr> {
     let words: Option<Vec<u32>> = (0..text.len() / 8)
         .map(|word| {
@@ -243,7 +249,7 @@ mod tests {
         assert_eq!(inode("127.0.0.1:20160"), Some(111));
         assert_eq!(inode("127.0.0.2:20160"), None);
         assert_eq!(inode("127.0.0.2:2379"), Some(333));
-        assert_eq!(inode("127.0.0.1:39321"), None, "a remote port is not listening");
+        assert_eq!(inode("127.0.0.1:39321"), None, "a remote port should not match a listening socket");
     }
 
     #[test]

@@ -1,24 +1,25 @@
-//! One line of progress for people: on stderr, and only if that is a terminal.
+//! A one-line progress bar on stderr, shown only if stderr is a terminal.
 
 use std::{io::IsTerminal, time::Duration};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Shows how far a run is, or nothing.
+/// A progress bar, which may be hidden.
 #[derive(Debug)]
 pub(crate) struct Progress {
     bar: Option<ProgressBar>,
 }
 
 impl Progress {
-    /// A line that begins with `what`. Without a terminal nothing is shown.
+    /// Creates a progress bar with the given label. The bar is hidden if stderr is not a terminal.
     pub(crate) fn new(what: &str) -> Progress {
         if !std::io::stderr().is_terminal() {
             return Progress::hidden();
         }
         let bar = ProgressBar::new(0);
         let template = "{prefix} [{bar:30}] {percent:>3} % {msg}";
-        // The template is a constant that parses; if it did not, indicatif's own would do.
+        // The template is a valid constant. If parsing did fail, indicatif's default style would be
+        // used.
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
@@ -26,12 +27,12 @@ impl Progress {
         Progress { bar: Some(bar) }
     }
 
-    /// Shows nothing.
+    /// Creates a hidden progress bar.
     pub(crate) fn hidden() -> Progress {
         Progress { bar: None }
     }
 
-    /// `done` of `total` pieces are done.
+    /// Shows that `done` of `total` items are complete.
     pub(crate) fn count(&self, done: u64, total: u64) {
         if let Some(bar) = &self.bar {
             bar.set_length(total);
@@ -39,7 +40,7 @@ impl Progress {
         }
     }
 
-    /// A window of `length` has run for `elapsed`.
+    /// Shows the elapsed time, throughput and error count of a measurement window.
     pub(crate) fn window(&self, elapsed: Duration, length: Duration, ops: u64, errors: u64) {
         let Some(bar) = &self.bar else { return };
         let rate = ops as f64 / elapsed.as_secs_f64().max(0.001);

@@ -1,12 +1,15 @@
-//! What is measured of requests: latencies, counts and failures, per interval of one second and over the window.
+//! Records request latencies, counts and errors, both per one-second interval and for the whole
+//! window.
 //!
-//! Latencies go into an HDR histogram (1 µs to 60 s, three digits). The current interval has a histogram of its own,
-//! which is added to the whole when the interval ends; what stays of an interval is its summary. An interval in which
-//! nothing completed is kept too: it is the one that matters.
+//! Latencies go into an HDR histogram (1 µs to 60 s, three significant digits). The current
+//! interval has its own histogram. When the interval ends, that histogram is merged into the total
+//! and only a summary is kept. Intervals in which no request completed are kept too, because they
+//! reveal stalls.
 //!
-//! What counts when: a request counts towards the rate if it completed inside the window. Its latency counts
-//! likewise in a closed loop; in an open loop the latency of every request that was due inside the window counts,
-//! however late its answer came, because leaving the late ones out would hide the stall that made them late.
+//! A request counts towards throughput if it completed inside the window. In a closed loop, the
+//! same rule applies to its latency. In an open loop, the latency of every request that was due
+//! inside the window is recorded, however late the response arrives. Omitting late responses would
+//! hide the stall that delayed them.
 
 use std::time::{Duration, Instant};
 
@@ -15,39 +18,39 @@ use serde::Serialize;
 
 use crate::error::OpError;
 
-/// Length of an interval.
+/// The length of a reporting interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest latency that is told apart from longer ones.
+/// The histogram's upper bound. Longer latencies are clamped to it.
 const LATENCY_MAX_US: u64 = 60_000_000;
 
-/// Significant digits of a latency.
+/// The histogram's precision in significant digits.
 const DIGITS: u8 = 3;
 
-/// An empty histogram of latencies in microseconds.
+/// Creates an empty histogram of latencies in microseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS).expect("constant bounds are valid")
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS).expect("constant histogram bounds should be valid")
 }
 
-/// Failed requests by reason.
+/// Counts of failed requests by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Errors {
-    /// No answer: connection or gRPC failure.
+    /// The connection or the gRPC call failed.
     pub(crate) rpc: u64,
-    /// A region error that trying again did not cure.
+    /// A region error persisted after all retries.
     pub(crate) region: u64,
-    /// An answer that says no.
+    /// The server rejected the request, or the key was locked.
     pub(crate) refused: u64,
-    /// A key that should be there is not.
+    /// A key that should exist was not found.
     pub(crate) missing: u64,
-    /// A value that does not fit its key: data are wrong.
+    /// The value's checksum did not match its key, which indicates corrupt data.
     pub(crate) checksum: u64,
-    /// Still not answered when the grace time after the window had passed.
+    /// No response arrived within the grace period after the window.
     pub(crate) unanswered: u64,
 }
 
 impl Errors {
-    /// All of them.
+    /// Returns the total number of failed requests.
     pub(crate) fn total(&self) -> u64 {
         self.rpc + self.region + self.refused + self.missing + self.checksum + self.unanswered
     }
@@ -64,33 +67,34 @@ impl Errors {
     }
 }
 
-/// Summary of one interval.
+/// A summary of one interval.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Interval {
-    /// Its number; it begins so many seconds after the window's start.
+    /// The interval's start, in seconds since the start of the window.
     pub(crate) second: u64,
-    /// Requests that succeeded.
+    /// The number of successful requests.
     pub(crate) ops: u64,
-    /// Requests that failed.
+    /// The number of failed requests.
     pub(crate) errors: u64,
-    /// Median latency; 0 if nothing completed.
+    /// The median latency, or 0 if no request completed.
     pub(crate) p50_us: u64,
-    /// 99th percentile.
+    /// The 99th percentile latency.
     pub(crate) p99_us: u64,
-    /// The slowest.
+    /// The maximum latency.
     pub(crate) max_us: u64,
 }
 
-/// Which latencies count (see the module's doc).
+/// The type of load loop, which determines which latencies are recorded. See the module
+/// documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loop {
-    /// A fixed number of requests is in flight.
+    /// A fixed number of requests is kept in flight.
     Closed,
-    /// Requests begin at fixed times.
+    /// Requests start on a fixed schedule.
     Open,
 }
 
-/// Takes in what happens to requests during one window.
+/// Records request outcomes during one measurement window.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     kind: Loop,
@@ -107,29 +111,30 @@ pub(crate) struct Recorder {
     first_error: Option<String>,
 }
 
-/// What a window showed.
+/// The request outcomes of a finished window.
 #[derive(Clone, Debug)]
 pub(crate) struct Recording {
-    /// Latencies that count.
+    /// The recorded latencies, in microseconds.
     pub(crate) latencies: Histogram<u64>,
-    /// Whole seconds of the window, in order.
+    /// A summary of each full second of the window, in order.
     pub(crate) intervals: Vec<Interval>,
-    /// Length of the window.
+    /// The length of the window.
     pub(crate) length: Duration,
-    /// Requests that succeeded inside the window.
+    /// The number of requests that succeeded inside the window.
     pub(crate) ops: u64,
-    /// Writes that succeeded, before and after the window included.
+    /// The number of successful writes, including those before and after the window.
     pub(crate) puts: u64,
-    /// Failed requests.
+    /// Counts of failed requests by cause.
     pub(crate) errors: Errors,
-    /// Requests of an open loop that could not begin when they were due.
+    /// The number of open-loop requests that could not start when they were due.
     pub(crate) shed: u64,
-    /// The first failure, in words.
+    /// The error message of the first failed request.
     pub(crate) first_error: Option<String>,
 }
 
 impl Recorder {
-    /// A window from `start` (possibly in the future: what completes earlier is not counted) to `end`.
+    /// Creates a recorder for the window from `start` to `end`. `start` may be in the future, in
+    /// which case requests that complete earlier do not count towards throughput or latency.
     pub(crate) fn new(kind: Loop, start: Instant, end: Instant) -> Recorder {
         Recorder {
             kind,
@@ -147,27 +152,28 @@ impl Recorder {
         }
     }
 
-    /// When the window ends.
+    /// Returns the end time of the window.
     pub(crate) fn end(&self) -> Instant {
         self.end
     }
 
-    /// Ends the window early.
+    /// Ends the window early, at `now`.
     pub(crate) fn cut(&mut self, now: Instant) {
         self.end = self.end.min(now).max(self.start);
     }
 
-    /// Requests that succeeded in the window so far.
+    /// Returns the number of requests that have succeeded inside the window so far.
     pub(crate) fn ops(&self) -> u64 {
         self.ops
     }
 
-    /// Failed requests so far.
+    /// Returns the number of requests that have failed so far.
     pub(crate) fn errors(&self) -> u64 {
         self.errors.total()
     }
 
-    /// A request that began (closed loop) or was due (open loop) at `began` has ended now.
+    /// Records a request that completed at `now`. `began` is its start time in a closed loop, or
+    /// its due time in an open loop.
     pub(crate) fn completed(
         &mut self,
         now: Instant,
@@ -190,7 +196,8 @@ impl Recorder {
                     Loop::Open => self.start <= began && began < self.end,
                 };
                 if counts {
-                    // A late answer of an open loop falls into the last interval.
+                    // An open-loop response that arrives after the window is added to the last
+                    // interval.
                     self.current.saturating_record(micros(now.saturating_duration_since(began)));
                 }
             }
@@ -198,15 +205,16 @@ impl Recorder {
         }
     }
 
-    /// A request of an open loop was due at `due` and could not begin: too many are outstanding. It is counted here
-    /// once, and again by [`Recorder::completed`] if it begins later.
+    /// Records that an open-loop request could not start at `due` because the in-flight limit was
+    /// reached. If it starts later, [`Recorder::completed`] also records it.
     pub(crate) fn shed(&mut self, due: Instant) {
         if self.start <= due && due < self.end {
             self.shed += 1;
         }
     }
 
-    /// A request that was due at `due` never began or never ended: it has waited until now.
+    /// Records a request that was abandoned without a response. It counts as failed, with the time
+    /// from `due` to `now` as its latency.
     pub(crate) fn unanswered(&mut self, now: Instant, due: Instant) {
         let counts = self.kind == Loop::Closed || (self.start <= due && due < self.end);
         if counts {
@@ -215,17 +223,19 @@ impl Recorder {
         }
     }
 
-    /// A request that was due inside the window had not begun at its end: its waiting time counts as its latency.
+    /// Records an open-loop request that had not started when the window ended. Its queueing time
+    /// is recorded as its latency.
     pub(crate) fn never_began(&mut self, now: Instant, due: Instant) {
         if self.start <= due && due < self.end {
             self.current.saturating_record(micros(now.saturating_duration_since(due)));
         }
     }
 
-    /// Ends the recording.
+    /// Finishes the recording and returns the results.
     pub(crate) fn finish(mut self) -> Recording {
         let length = self.end - self.start;
-        // The last interval is kept if it is whole, or the only one. Closing it adds its latencies to the total.
+        // The last interval is only reported if it is a full second or the only interval. It must
+        // be closed either way, to merge its latencies into the total.
         let whole = length.as_nanos() / INTERVAL.as_nanos();
         if length > Duration::ZERO {
             self.advance(self.end - Duration::from_nanos(1));
@@ -250,7 +260,7 @@ impl Recorder {
         self.first_error.get_or_insert_with(|| error.to_string());
     }
 
-    /// Closes the intervals that have ended by `now`.
+    /// Closes all intervals that ended at or before `now`.
     fn advance(&mut self, now: Instant) {
         let index = (now - self.start).as_secs();
         while (self.intervals.len() as u64) < index {
@@ -271,25 +281,25 @@ impl Recorder {
             p99_us: quantile(0.99),
             max_us: self.current.max(),
         });
-        self.total.add(&self.current).expect("both have the same bounds");
+        self.total.add(&self.current).expect("interval and total histograms should have the same bounds");
         self.current.reset();
         self.current_errors = 0;
     }
 }
 
 impl Recording {
-    /// Requests per second that succeeded.
+    /// Returns the throughput in successful requests per second.
     pub(crate) fn ops_per_s(&self) -> f64 {
         per_second(self.ops, self.length)
     }
 
-    /// The interval in which the least was done, and its rate.
+    /// Returns the interval with the lowest throughput, and that throughput in requests per second.
     pub(crate) fn worst_interval(&self) -> Option<(&Interval, f64)> {
         let worst = self.intervals.iter().min_by_key(|interval| interval.ops)?;
         Some((worst, per_second(worst.ops, self.length.min(INTERVAL))))
     }
 
-    /// A latency quantile in microseconds; 0 if nothing completed.
+    /// Returns a latency quantile in microseconds, or 0 if no latency was recorded.
     pub(crate) fn quantile_us(&self, quantile: f64) -> u64 {
         if self.latencies.is_empty() { 0 } else { self.latencies.value_at_quantile(quantile) }
     }
@@ -299,7 +309,7 @@ fn per_second(count: u64, length: Duration) -> f64 {
     if length.is_zero() { 0.0 } else { count as f64 / length.as_secs_f64() }
 }
 
-/// At least one: the histogram knows no zero.
+/// Converts a latency to microseconds. The result is at least 1, the histogram's lower bound.
 fn micros(latency: Duration) -> u64 {
     u64::try_from(latency.as_micros()).unwrap_or(LATENCY_MAX_US).max(1)
 }
@@ -313,7 +323,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// A recorder of a window of `seconds`, and its start. The window's moments are made up; nothing waits.
+    /// Returns a recorder for a window of `seconds`, and the window's start time. Tests pass in
+    /// synthetic times and never sleep.
     fn recorder(kind: Loop, seconds: u64) -> (Recorder, Instant) {
         let start = clock::now() + ms(1_000);
         (Recorder::new(kind, start, start + ms(seconds * 1_000)), start)
@@ -324,7 +335,7 @@ mod tests {
         let (mut recorder, start) = recorder(Loop::Closed, 3);
         for i in 0..3_000 {
             let now = start + ms(i);
-            let latency = ms(1 + i / 1_000); // 1 ms in the first second, 2 in the next, 3 in the last
+            let latency = ms(1 + i / 1_000); // 1 ms in the first second, then 2 ms, then 3 ms.
             recorder.completed(now, now - latency, false, Ok(()));
         }
         let recording = recorder.finish();
@@ -368,7 +379,7 @@ mod tests {
         let mut recorder = Recorder::new(Loop::Closed, start, start + ms(200));
         recorder.completed(start + ms(100), start, false, Ok(()));
         let recording = recorder.finish();
-        assert_eq!(recording.intervals.len(), 1, "the only one is kept");
+        assert_eq!(recording.intervals.len(), 1, "a partial interval should be kept if it is the only one");
         assert_eq!(recording.worst_interval().unwrap().1, 5.0);
     }
 
@@ -383,19 +394,19 @@ mod tests {
         assert_eq!((recording.ops, recording.latencies.len()), (2, 2));
         assert_eq!(
             recording.puts, 4,
-            "writes are counted from start to end: so are the server's syncs"
+            "writes should be counted over the whole run, like the server's fsyncs"
         );
     }
 
     #[test]
     fn an_open_loop_counts_every_latency_that_was_due() {
         let (mut recorder, start) = recorder(Loop::Open, 1);
-        recorder.completed(start + ms(1), start - ms(1), false, Ok(())); // due before
+        recorder.completed(start + ms(1), start - ms(1), false, Ok(())); // Due before the window.
         recorder.completed(start + ms(500), start + ms(100), false, Ok(()));
-        recorder.completed(start + ms(3_000), start + ms(900), false, Ok(())); // after the end
+        recorder.completed(start + ms(3_000), start + ms(900), false, Ok(())); // Completes after the window.
         let recording = recorder.finish();
-        assert_eq!(recording.ops, 2, "completed inside the window");
-        assert_eq!(recording.latencies.len(), 2, "due inside the window");
+        assert_eq!(recording.ops, 2, "throughput should count requests completed inside the window");
+        assert_eq!(recording.latencies.len(), 2, "latency should cover requests due inside the window");
         assert_eq!(recording.quantile_us(1.0) / 100_000, 21);
     }
 
@@ -424,7 +435,7 @@ mod tests {
         let expected = Errors { missing: 1, checksum: 1, refused: 1, rpc: 1, ..Errors::default() };
         assert_eq!(recording.errors, expected);
         assert_eq!((recording.ops, recording.puts, recording.intervals[0].errors), (0, 0, 4));
-        assert_eq!(recording.first_error.as_deref(), Some("no value under a key that was loaded"));
+        assert_eq!(recording.first_error.as_deref(), Some("loaded key not found"));
     }
 
     #[test]

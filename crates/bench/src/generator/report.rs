@@ -1,7 +1,8 @@
-//! What a run prints: one JSON object for scripts, a few lines for people. Both show the same figures.
+//! The report of a run, printed either as a JSON object for scripts or as a short text summary.
+//! Both forms come from the same results.
 //!
-//! The JSON's names are an interface: fields may be added, none changes its meaning. A figure that could not be
-//! measured is `null`, never 0.
+//! The JSON field names are a stable interface: fields may be added, but an existing field never
+//! changes its meaning. A value that could not be measured is `null`, never 0.
 
 use std::{
     fmt,
@@ -21,12 +22,12 @@ use super::{
 };
 use crate::error::Error;
 
-/// The figures of one window.
+/// The throughput, latency and resource usage of one measurement window.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Figures {
-    /// Requests that succeeded.
+    /// The number of successful requests.
     pub(crate) ops: u64,
-    /// The same per second.
+    /// The throughput in successful requests per second.
     pub(crate) ops_per_s: f64,
     pub(crate) mean_us: f64,
     pub(crate) p50_us: u64,
@@ -34,33 +35,33 @@ pub(crate) struct Figures {
     pub(crate) p99_us: u64,
     pub(crate) p999_us: u64,
     pub(crate) max_us: u64,
-    /// Requests that failed, for whatever reason.
+    /// The total number of failed requests.
     pub(crate) errors: u64,
     pub(crate) error_kinds: Errors,
-    /// The first failure, in words.
+    /// The error message of the first failed request.
     pub(crate) first_error: Option<String>,
-    /// Requests of an open loop that could not begin when they were due.
+    /// The number of open-loop requests that could not start when they were due.
     pub(crate) shed: u64,
-    /// Least work in a whole second.
+    /// The lowest throughput of any one-second interval.
     pub(crate) worst_interval_ops_per_s: Option<f64>,
-    /// Processor time of all servers per request.
+    /// The combined CPU time of all servers per request.
     pub(crate) server_cpu_us_per_op: Option<f64>,
-    /// Processor time of this process per request.
+    /// The load generator's CPU time per request.
     pub(crate) client_cpu_us_per_op: Option<f64>,
-    /// Bytes that the servers handed to the disk per request.
+    /// The bytes that the servers wrote to disk per request.
     pub(crate) server_written_bytes_per_op: Option<f64>,
-    /// Memory of all servers at the end.
+    /// The combined resident memory of all servers at the end of the window.
     pub(crate) server_rss_bytes: Option<u64>,
-    /// Syncs of all servers per successful write.
+    /// The combined fsyncs of all servers per successful write.
     pub(crate) syncs_per_put: Option<f64>,
-    /// How often a transaction began anew because another one was first, per transaction.
+    /// The average number of conflict retries per transaction.
     pub(crate) conflicts_per_op: Option<f64>,
-    /// Processor time that other virtual machines took.
+    /// CPU steal: the percentage of CPU time taken by other virtual machines.
     pub(crate) steal_percent: Option<f64>,
 }
 
 impl Figures {
-    /// Computes the figures of a window.
+    /// Computes the reported values from a measurement.
     pub(crate) fn new(measurement: &Measurement) -> Figures {
         let recording = &measurement.recording;
         let per_op = |total: f64| (recording.ops > 0).then(|| total / recording.ops as f64);
@@ -92,36 +93,38 @@ impl Figures {
     }
 }
 
-/// What was asked for.
+/// The parameters of a run, included in its report.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Setting {
     pub(crate) workload: &'static str,
     pub(crate) target: String,
     pub(crate) clients: usize,
     pub(crate) connections: usize,
-    /// Requests per message; 0 for unary requests.
+    /// The number of requests per message, or 0 for unary requests.
     pub(crate) batch: usize,
-    /// Requests per second of an open loop.
+    /// The request rate per second, if the run is an open loop.
     pub(crate) rate: Option<f64>,
     pub(crate) seconds: f64,
     pub(crate) value_size: usize,
     pub(crate) keys: u64,
     pub(crate) distribution: &'static str,
     pub(crate) seed: u64,
-    /// Members of the etcd cluster.
+    /// The number of etcd members, if the target is etcd.
     pub(crate) members: Option<u8>,
-    /// How transactions run, if there are any.
+    /// The transaction parameters, if the run uses transactions.
     pub(crate) transactions: Option<TxnSetting>,
 }
 
-/// How transactions run.
+/// The transaction parameters of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct TxnSetting {
     pub(crate) locking: &'static str,
-    /// "two phases", or "as few phases as stores allow".
+    /// The commit mode: "two phases" for 2PC, or "as few phases as stores allow" if async commit
+    /// and 1PC are enabled.
     pub(crate) commit: &'static str,
     pub(crate) keys: u32,
-    /// Regions that its keys are taken from, if they lie in different ones.
+    /// The number of regions that a transaction's keys are spread over, if `--across-regions` is
+    /// set.
     pub(crate) regions: Option<u64>,
 }
 
@@ -137,7 +140,7 @@ impl TxnSetting {
 }
 
 impl Setting {
-    /// The setting of a run against `target`.
+    /// Collects the parameters of a run against `target`.
     pub(crate) fn new(
         workload: Workload,
         target: &str,
@@ -165,30 +168,31 @@ impl Setting {
         }
     }
 
-    /// The same for a target that runs transactions.
+    /// Adds the transaction parameters, for a target that runs transactions.
     pub(crate) fn with_txns(self, txns: &TxnArgs) -> Setting {
         Setting { transactions: Some(TxnSetting::new(txns)), ..self }
     }
 }
 
-/// The report of one run.
+/// The report of a run against a single target.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Report {
     #[serde(flatten)]
     pub(crate) setting: Setting,
     #[serde(flatten)]
     pub(crate) figures: Figures,
-    /// Whole seconds of the window, in order.
+    /// A summary of each full second of the window, in order.
     pub(crate) intervals: Vec<Interval>,
-    /// Whether a person ended it early; `seconds` is what was measured.
+    /// Whether a signal ended the run early. If so, `seconds` is the duration that was actually
+    /// measured.
     pub(crate) interrupted: bool,
-    /// Whether all is there that should be, where the data can tell.
+    /// The result of the post-run data audit, for workloads that have one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) audit: Option<Audit>,
 }
 
 impl Report {
-    /// The report of a window.
+    /// Builds the report for a measurement window.
     pub(crate) fn new(setting: Setting, measurement: &Measurement) -> Report {
         let seconds = measurement.recording.length.as_secs_f64();
         Report {
@@ -208,7 +212,7 @@ impl fmt::Display for TxnSetting {
             write!(f, ", {} keys each", self.keys)?;
         }
         if let Some(regions) = self.regions {
-            write!(f, " in different ones of {regions} regions")?;
+            write!(f, " spread over {regions} regions")?;
         }
         Ok(())
     }
@@ -230,7 +234,7 @@ impl fmt::Display for Setting {
         }
         write!(
             f,
-            ", {:.1} s, {} {} keys, values of {} bytes",
+            ", {:.1} s, {} keys ({}), {}-byte values",
             self.seconds, self.keys, self.distribution, self.value_size
         )?;
         match &self.transactions {
@@ -260,7 +264,7 @@ impl fmt::Display for Report {
         writeln!(f, "  latency      {}", latencies.join("  "))?;
         writeln!(
             f,
-            "  cpu per op   server {}, client {}",
+            "  CPU per op   server {}, client {}",
             Unknown(figures.server_cpu_us_per_op, "us"),
             Unknown(figures.client_cpu_us_per_op, "us")
         )?;
@@ -268,34 +272,34 @@ impl fmt::Display for Report {
             writeln!(f, "  memory       {:.1} MiB", bytes as f64 / (1 << 20) as f64)?;
         }
         if let Some(syncs) = figures.syncs_per_put {
-            writeln!(f, "  syncs        {syncs:.3} per put, all servers together")?;
+            writeln!(f, "  fsyncs       {syncs:.3} per put, summed over all servers")?;
         }
         if let Some(conflicts) = figures.conflicts_per_op {
             writeln!(f, "  conflicts    {conflicts:.3} per transaction")?;
         }
         if figures.shed > 0 {
-            writeln!(f, "  shed         {} (the target did not keep up)", figures.shed)?;
+            writeln!(f, "  shed         {} (the target could not sustain the request rate)", figures.shed)?;
         }
         write!(f, "  errors       {}", figures.errors)?;
         if let Some(error) = &figures.first_error {
-            write!(f, " (the first: {error})")?;
+            write!(f, " (first error: {error})")?;
         }
         if figures.error_kinds.checksum > 0 {
             write!(
                 f,
-                "\n  WRONG DATA   {} values do not fit their keys",
+                "\n  WRONG DATA   {} values failed checksum verification",
                 figures.error_kinds.checksum
             )?;
         }
         match &self.audit {
-            Some(audit) if audit.agrees() => write!(f, "\n  audit        all is there: {audit}"),
+            Some(audit) if audit.agrees() => write!(f, "\n  audit        passed: {audit}"),
             Some(audit) => write!(f, "\n  WRONG DATA   {audit}"),
             None => Ok(()),
         }
     }
 }
 
-/// Microseconds in the unit that people would choose.
+/// Displays a duration given in microseconds as us, ms or s, depending on its magnitude.
 pub(crate) struct Micros(pub(crate) u64);
 
 impl fmt::Display for Micros {
@@ -308,7 +312,7 @@ impl fmt::Display for Micros {
     }
 }
 
-/// A figure with its unit, or that it is not known.
+/// Displays an optional value with its unit, or "unknown" if it is `None`.
 struct Unknown(Option<f64>, &'static str);
 
 impl fmt::Display for Unknown {
@@ -320,17 +324,17 @@ impl fmt::Display for Unknown {
     }
 }
 
-/// Prints a report to standard output, as JSON or as a table.
+/// Prints a report to standard output, as JSON or as text.
 pub(crate) fn print(report: &(impl Serialize + fmt::Display), json: bool) -> Result<(), Error> {
     let text = if json {
-        serde_json::to_string_pretty(report).expect("a report has string keys and finite numbers")
+        serde_json::to_string_pretty(report).expect("report should serialize to JSON")
     } else {
         report.to_string()
     };
     match writeln!(std::io::stdout(), "{text}") {
-        // Whoever reads has seen enough (`| head`).
+        // The reader closed the pipe early, as in `| head`. That is not a failure.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        Err(source) => Err(Error::Machine { what: "to print", source }),
+        Err(source) => Err(Error::Machine { what: "write to standard output", source }),
         Ok(()) => Ok(()),
     }
 }
@@ -417,11 +421,7 @@ mod tests {
     #[test]
     fn people_see_units_and_what_is_unknown() {
         let text = Report::new(setting(), &measurement()).to_string();
-        let expected = "raw-put on etcd (3 members), 64 clients, 4 connections, 2.0 s, 100 uniform keys, \
-            values of 256 bytes\n  throughput   100 ops/s (200 requests)\n  worst second 100 ops/s\n  \
-            latency      p50 500 us  p90 500 us  p99 500 us  p99.9 500 us  max 500 us\n  \
-            cpu per op   server 100.00 us, client unknown\n  memory       3.0 MiB\n  \
-            syncs        0.250 per put, all servers together\n  errors       0";
+        let expected = "raw-put on etcd (3 members), 64 clients, 4 connections, 2.0 s, 100 keys (uniform), 256-byte values\n  throughput   100 ops/s (200 requests)\n  worst second 100 ops/s\n  latency      p50 500 us  p90 500 us  p99 500 us  p99.9 500 us  max 500 us\n  CPU per op   server 100.00 us, client unknown\n  memory       3.0 MiB\n  fsyncs       0.250 per put, summed over all servers\n  errors       0";
         assert_eq!(text, expected);
         let setting = Setting {
             transactions: Some(TxnSetting {
@@ -443,9 +443,9 @@ mod tests {
         report.audit = Some(audit(200));
         let text = report.to_string();
         for line in [
-            "transactions: optimistic, two phases, 2 keys each in different ones of 3 regions\n",
+            "transactions: optimistic, two phases, 2 keys each spread over 3 regions\n",
             "\n  conflicts    0.250 per transaction\n",
-            "\n  audit        all is there: 200 transactions, 200 acknowledged; a 7",
+            "\n  audit        passed: 200 transactions found, 200 acknowledged; a 7",
         ] {
             assert!(text.contains(line), "{text}");
         }

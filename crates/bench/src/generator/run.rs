@@ -1,4 +1,4 @@
-//! Runs a workload against one target, or against a cluster and a peer in turns.
+//! Runs a workload against a single target, or alternately against the cluster and a baseline.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::error::Error;
 
-/// Measures one target.
+/// Benchmarks a single target and prints the report.
 pub(crate) async fn single(
     workload: Workload,
     args: &RunArgs,
@@ -26,7 +26,7 @@ pub(crate) async fn single(
     args.load.check_for(workload)?;
     serves(args.target, workload, workload.api().or(args.load.txns.over))?;
     if args.target == TargetName::Etcd && args.load.batch.is_some() {
-        return Err(Error::Usage("etcd has no BatchCommands: leave --batch out".to_owned()));
+        return Err(Error::Usage("etcd does not support BatchCommands; omit --batch".to_owned()));
     }
     let open = open(args.target, workload, &args.load, endpoints);
     let target = unless_signalled(open).await?;
@@ -46,7 +46,7 @@ pub(crate) async fn single(
     }
 }
 
-/// What `bench compare` finds.
+/// Runs the comparison for `bench compare` and returns its report.
 pub(crate) async fn compared(
     args: &CompareArgs,
     endpoints: &[String],
@@ -56,10 +56,11 @@ pub(crate) async fn compared(
     let ours = open(TargetName::Tinykv, args.workload, &args.load, endpoints);
     let ours = unless_signalled(ours).await?;
     if ours.conflicts().is_some() {
-        // What YCSB runs over may be the cluster's decision.
+        // Check again, because YCSB may have chosen the transactional API based on the cluster's
+        // data.
         serves(args.with.target(), args.workload, Some(Api::Txn))?;
     }
-    // etcd knows no batches: it is asked one by one, with as many in flight.
+    // etcd does not support batching, so it gets unary requests at the same concurrency.
     let batch = args.load.batch.filter(|_| args.with.target() != TargetName::Etcd);
     let load = LoadArgs { batch, ..args.load.clone() };
     let theirs = match args.with {
@@ -85,29 +86,30 @@ pub(crate) async fn compared(
     Ok(Comparison::new(setting, peer, rounds))
 }
 
-/// Refuses workloads that a target cannot serve. `api` is what they run over, if that is known.
+/// Rejects workloads that `target` does not support. `api` is the API that the workload uses, if
+/// known.
 fn serves(target: TargetName, workload: Workload, api: Option<Api>) -> Result<(), Error> {
-    let refused = |why: &str| Err(Error::Usage(format!("{why}: it can't run {workload}")));
+    let refused = |why: &str| Err(Error::Usage(format!("cannot run {workload}: {why}")));
     match (target, workload) {
         (TargetName::Echo, Workload::TxnRead) => Ok(()),
         (TargetName::Echo, _) if api == Some(Api::Txn) => {
-            refused("the echo server has no transactions")
+            refused("the echo server does not support transactions")
         }
-        (TargetName::Etcd, Workload::Tpcb) => refused("etcd is no bank here"),
+        (TargetName::Etcd, Workload::Tpcb) => refused("this workload is not implemented for etcd"),
         (TargetName::Etcd, Workload::SqlPoint | Workload::SqlIndex) => {
-            refused("etcd computes no plans")
+            refused("etcd does not support coprocessor requests")
         }
         _ => Ok(()),
     }
 }
 
-/// What a cluster is called whose transactions are compared with its own raw puts.
+/// The target name of the cluster when its raw puts are the baseline.
 const RAW_PUT: &str = "raw-put";
 
-/// What it is called when gets of its keys are what something is compared with.
+/// The target name of the cluster when its KvGet reads are the baseline.
 const TXN_READ: &str = "txn-read";
 
-/// The cluster for raw puts beside transactions.
+/// Opens the cluster as a raw put baseline for a transactional workload.
 pub(crate) async fn open_raw_puts(
     load: &LoadArgs,
     endpoints: &[String],
@@ -118,7 +120,7 @@ pub(crate) async fn open_raw_puts(
     Ok(Box::new(open_cluster(&load, endpoints).await?.with_name(RAW_PUT)))
 }
 
-/// What a run on `target` was asked for.
+/// Returns the parameters to report for a run against `target`.
 pub(crate) fn setting(workload: Workload, load: &LoadArgs, target: &dyn Target) -> Setting {
     let setting = Setting::new(workload, target.name(), target.batch(), load);
     let setting = Setting { value_size: target.dataset().value_bytes(), ..setting };
@@ -128,7 +130,7 @@ pub(crate) fn setting(workload: Workload, load: &LoadArgs, target: &dyn Target) 
     }
 }
 
-/// The operations of one window.
+/// Creates the operation generator for one measurement window.
 pub(crate) fn generator(workload: Workload, load: &LoadArgs, target: &dyn Target) -> Generator {
     let choice = load.choice(workload);
     let (reads, scans) = (load.read_percent, load.scan_limit);

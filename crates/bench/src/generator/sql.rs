@@ -1,11 +1,12 @@
-//! A table as SQL layers keep it, and the plans with which they ask stores for it.
+//! A SQL table in TiDB's storage encoding, and the coprocessor plans that query it.
 //!
-//! The table is `(id BIGINT PRIMARY KEY, c INT, p VARCHAR, u BIGINT UNIQUE)`, with an id that no table of people has. The
-//! data set lies in its rows or in the entries of its index, and what has the value elsewhere has it here too: `c` is its
-//! checksum and `p` the rest; of an entry it is the handle. So whoever gets a key, and whoever sends a plan for it, can tell
-//! that the answer belongs to it.
+//! The table is `(id BIGINT PRIMARY KEY, c INT, p VARCHAR, u BIGINT UNIQUE)`. Its table ID is large
+//! enough not to collide with user tables. The dataset is stored either in the rows or in the
+//! entries of the unique index. In a row, `c` holds the value's checksum and `p` its payload. In an
+//! index entry, the value is the handle. Both KvGet responses and query results can therefore be
+//! verified against their key.
 //!
-//! Plans are those that TinySQL makes.
+//! The plans match those that TinySQL generates.
 
 use std::sync::LazyLock;
 
@@ -18,37 +19,37 @@ use proto::tipb::{
 
 use super::checksum::CHECKSUM_BYTES;
 
-/// `coprocessor::Request.tp` of a plan.
+/// The `coprocessor::Request.tp` value for a DAG request.
 pub(crate) const PLAN: i64 = 103;
 
 const TABLE: i64 = i64::from_be_bytes(*b"tkvbench");
 const INDEX: i64 = 1;
 
-/// The bit by which signed numbers are ordered like unsigned ones.
+/// The sign bit. Flipping it makes signed integers sort correctly as unsigned bytes.
 const SIGN: u64 = 1 << 63;
 
-/// Flags of datums: in keys, and in answers.
+/// Datum type flags. Keys use `ORDERED_INT`, and responses use `INT` and `BYTES`.
 const ORDERED_INT: u8 = 3;
 const INT: u8 = 8;
 const BYTES: u8 = 2;
 
-/// Ids of the columns, and MySQL's numbers of their types.
+/// The columns, as (column ID, MySQL type code).
 const ID: (i64, i32) = (1, 8);
 const C: (i64, i32) = (2, 3);
 const P: (i64, i32) = (3, 15);
 const U: (i64, i32) = (4, 8);
 
-/// What the data set lies in.
+/// The part of the table that holds the dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stored {
-    /// The rows of the table.
+    /// The table's rows.
     Rows,
-    /// The entries of its unique index.
+    /// The entries of the table's unique index.
     Entries,
 }
 
 impl Stored {
-    /// Appends key number `index`.
+    /// Appends the key with the given index to `out`.
     pub(crate) fn write_key(self, index: u64, out: &mut Vec<u8>) {
         out.push(b't');
         out.put_u64(TABLE as u64 ^ SIGN);
@@ -63,11 +64,12 @@ impl Stored {
         out.put_u64(index ^ SIGN);
     }
 
-    /// What stands before a value of `value_bytes`. Of a row: which columns it has, by id, and where each ends.
+    /// Returns the header that precedes a value of `value_bytes` bytes. A row header lists the
+    /// column IDs and their end offsets. Index entries have no header.
     pub(crate) fn head(self, value_bytes: usize) -> Bytes {
         let mut head = Vec::new();
         if self == Stored::Rows {
-            // The wide form, which has room for rows of any size.
+            // Use the large row format, whose 32-bit offsets support any row size.
             const VERSION: u8 = 128;
             const WIDE: u8 = 1;
             head.extend_from_slice(&[VERSION, WIDE]);
@@ -81,7 +83,8 @@ impl Stored {
         head.into()
     }
 
-    /// The plan of a query for what is under one key: `SELECT id, c, p WHERE id = ?`, or `SELECT id WHERE u = ?`.
+    /// Returns the encoded plan for a point query: `SELECT id, c, p WHERE id = ?` for rows, or
+    /// `SELECT id WHERE u = ?` for index entries.
     pub(crate) fn point_plan(self) -> &'static [u8] {
         static ROW: LazyLock<Vec<u8>> =
             LazyLock::new(|| plan(vec![table(&[ID, C, P])], &[0, 1, 2]));
@@ -92,7 +95,7 @@ impl Stored {
         }
     }
 
-    /// The value under the key in the answer to such a query; `None` if there is no row.
+    /// Decodes the value from a point query response. Returns `None` if no row was found.
     pub(crate) fn answered(self, answer: Bytes) -> Result<Option<Vec<u8>>, DecodeError> {
         let Some(rows) = rows(answer)? else { return Ok(None) };
         let mut rest = &rows[..];
@@ -107,9 +110,10 @@ impl Stored {
     }
 }
 
-/// `SELECT COUNT(*) WHERE c < 0`, over rows: about half of them.
+/// Returns the encoded plan for `SELECT COUNT(*) WHERE c < 0`, which matches about half of the
+/// rows.
 pub(crate) fn count_plan() -> Vec<u8> {
-    // Numbers in plans are ordered as in keys.
+    // Integers in plans use the same memcomparable encoding as keys.
     let ordered = |number: u64| Some(Bytes::copy_from_slice(&(number ^ SIGN).to_be_bytes()));
     let number = |tp: ExprType, number| Expr {
         tp: Some(tp.into()),
@@ -141,14 +145,14 @@ pub(crate) fn count_plan() -> Vec<u8> {
     plan(vec![table(&[C]), selection, aggregation], &[0])
 }
 
-/// The number in the answer to it.
+/// Decodes the count from the response to a [`count_plan`] query.
 pub(crate) fn counted(answer: Bytes) -> Result<u64, DecodeError> {
     let rows = rows(answer)?.unwrap_or_default();
     Ok(number(&mut &rows[..], INT)?.unsigned_abs())
 }
 
 fn plan(executors: Vec<Executor>, answered: &[u32]) -> Vec<u8> {
-    /// What MySQL's settings come to in TinySQL.
+    /// The DAG request flags that TinySQL derives from its MySQL session settings.
     const FLAGS: u64 = 226;
     let output_offsets = answered.to_vec();
     let flags = Some(FLAGS);
@@ -183,13 +187,14 @@ fn infos(columns: &[(i64, i32)]) -> Vec<ColumnInfo> {
     columns.iter().map(info).collect()
 }
 
-/// The datums of the first rows of an answer, if it has any.
+/// Returns the encoded datums of the response's first chunk, if any.
 fn rows(answer: Bytes) -> Result<Option<Bytes>, DecodeError> {
     let answer = SelectResponse::decode(answer)?;
     Ok(answer.chunks.into_iter().next().and_then(|chunk| chunk.rows_data))
 }
 
-/// The number in the datum in front, which has to have this flag: an integer, or the length of what follows.
+/// Consumes a datum's type flag, which must be `flag`, and the varint after it. The varint is the
+/// value of an integer datum, or the length of a bytes datum.
 fn number(rest: &mut &[u8], flag: u8) -> Result<i64, DecodeError> {
     *rest = rest.strip_prefix(&[flag]).unwrap_or_default();
     let zigzag = decode_varint(rest)?;

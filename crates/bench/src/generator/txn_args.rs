@@ -1,48 +1,53 @@
-//! Options of the workloads that run transactions, and of YCSB's, which run over either API.
+//! Command-line options for the transactional workloads, and for YCSB, which can use either API.
 
 use clap::{Args, ValueEnum};
 use client::txn::{CommitMode, Locking};
 
-/// Which of the two APIs a workload uses.
+/// The API that a workload uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Api {
-    /// Single keys, without transactions.
+    /// The raw key-value API, without transactions.
     Raw,
-    /// Every operation is a transaction.
+    /// The transactional API, with one transaction per operation.
     Txn,
 }
 
-/// How transactions run.
+/// Options that control how transactions run.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Transactions")]
 pub(crate) struct TxnArgs {
-    /// Lock keys before they are written. Without it a commit hears whether somebody was first, and it all begins anew.
+    /// Use pessimistic transactions, which lock keys before writing. By default, conflicts are
+    /// detected at commit and the transaction is retried.
     #[arg(long)]
     pub(crate) pessimistic: bool,
-    /// Commit in two phases. Without it commits are asynchronous, or have one phase, where stores allow that.
+    /// Always use two-phase commit. By default, async commit or one-phase commit is used where the
+    /// stores allow it.
     #[arg(long)]
     pub(crate) two_phase: bool,
-    /// Keys of one transaction in txn-write and txn-mixed.
+    /// Number of keys per transaction in txn-write and txn-mixed.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) keys_per_txn: u32,
-    /// Cut the keys into so many regions, and take the keys of a transaction from different ones.
+    /// Split the key range into this many regions, and pick each transaction's keys from different
+    /// regions.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub(crate) across_regions: Option<u64>,
-    /// Branches of the bank in tpcb, each with 10 tellers. Its accounts are --keys.
+    /// Number of bank branches in tpcb, each with 10 tellers. The number of accounts is set by
+    /// --keys.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) branches: u64,
-    /// What ycsb-* run over. Default: what the cluster holds; raw if that is nothing yet, or both.
+    /// API for the ycsb-* workloads. Defaults to the kind of data the cluster holds, or to raw if
+    /// it is empty or accepts both.
     #[arg(long, value_enum, value_name = "API")]
     pub(crate) over: Option<Api>,
 }
 
 impl TxnArgs {
-    /// When keys are locked.
+    /// Returns the selected locking mode.
     pub(crate) fn locking(&self) -> Locking {
         if self.pessimistic { Locking::Pessimistic } else { Locking::Optimistic }
     }
 
-    /// The fewest phases of a commit.
+    /// Returns the selected commit mode.
     pub(crate) fn mode(&self) -> CommitMode {
         if self.two_phase { CommitMode::TwoPhase } else { CommitMode::default() }
     }

@@ -1,4 +1,4 @@
-//! The plan of one measurement window, and the state that its requests share.
+//! The plan of a measurement window, and the state shared by its requests.
 
 use std::{
     cell::{Cell, RefCell},
@@ -15,53 +15,53 @@ use super::{
 };
 use crate::error::OpError;
 
-/// How the times of requests are drawn.
+/// The distribution of request start times in an open loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Arrivals {
-    /// At equal distances.
+    /// Requests start at fixed intervals.
     Constant,
-    /// Independent of each other, as many users are: exponential distances.
+    /// Requests start at exponentially distributed intervals, like those of many independent users.
     Poisson,
 }
 
-/// When requests begin.
+/// Determines when requests start.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Pace {
-    /// So many are in flight; the next begins when one ends.
+    /// A closed loop: a new request starts whenever one completes.
     Closed {
-        /// Over all connections.
+        /// The number of concurrent requests, across all connections.
         in_flight: usize,
     },
-    /// At fixed times, whatever the target does.
+    /// An open loop: requests start on a schedule, regardless of response times.
     Open {
-        /// Per second.
+        /// The number of requests per second.
         rate: f64,
-        /// How the times are drawn.
+        /// The distribution of start times.
         arrivals: Arrivals,
-        /// More than so many unanswered requests are not begun.
+        /// The maximum number of requests in flight. Further requests are delayed.
         outstanding_max: usize,
-        /// Where the times come from.
+        /// The random seed for the start times.
         seed: u64,
     },
 }
 
-/// One window.
+/// The pacing and duration of one measurement window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// When requests begin.
+    /// Determines when requests start.
     pub(crate) pace: Pace,
-    /// Load that is not measured, before.
+    /// The duration of the unmeasured warm-up before the window.
     pub(crate) ramp: Duration,
-    /// Load that is measured.
+    /// The duration of the measurement.
     pub(crate) length: Duration,
 }
 
-/// What all requests of one window share.
+/// The state shared by all requests of one window.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(super) recorder: RefCell<Recorder>,
     generator: RefCell<Generator>,
-    /// When the load began.
+    /// The time at which the load started, including the warm-up.
     began: Instant,
     pub(super) stopped: Cell<bool>,
     in_flight: Cell<usize>,
@@ -78,33 +78,35 @@ impl Shared {
         })
     }
 
-    /// Whether no request may begin any more.
+    /// Returns true if the load has been stopped and no new requests may start.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.get()
     }
 
-    /// Requests that have begun and not ended.
+    /// Returns the number of requests in flight.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.get()
     }
 
-    /// The next request.
+    /// Generates the next operation.
     pub(crate) fn next_op(&self) -> Op {
         self.generator.borrow_mut().next_op()
     }
 
-    /// A request begins; latency counts from `began`. Dropping the ticket says that it was given up.
+    /// Registers a new request whose latency is measured from `began`. Dropping the ticket without
+    /// calling [`Ticket::end`] records the request as unanswered.
     pub(crate) fn begin(self: &Rc<Shared>, began: Instant, is_put: bool) -> Ticket {
         self.in_flight.set(self.in_flight.get() + 1);
         Ticket { shared: Some(self.clone()), began, is_put }
     }
 
-    /// `count` requests begin that have no tickets.
+    /// Registers `count` new requests without tickets. The caller must report each one via
+    /// [`Shared::completed`] or [`Shared::unanswered`].
     pub(crate) fn begin_many(&self, count: usize) {
         self.in_flight.set(self.in_flight.get() + count);
     }
 
-    /// A request that has no ticket has ended.
+    /// Records that a request has completed.
     pub(crate) fn completed(
         &self,
         now: Instant,
@@ -116,29 +118,29 @@ impl Shared {
         self.recorder.borrow_mut().completed(now, began, is_put, result);
     }
 
-    /// A request that has no ticket was given up.
+    /// Records that a request was abandoned without a response.
     pub(crate) fn unanswered(&self, now: Instant, began: Instant) {
         self.in_flight.set(self.in_flight.get().saturating_sub(1));
         self.recorder.borrow_mut().unanswered(now, began);
     }
 
-    /// The recorder, for what is no end of a request.
+    /// Calls `body` with the recorder, to record events other than request completions.
     pub(crate) fn record(&self, body: impl FnOnce(&mut Recorder)) {
         body(&mut self.recorder.borrow_mut());
     }
 
-    /// When the load began: what is measured follows after the ramp.
+    /// Returns the time at which the load started. The measurement starts after the warm-up.
     pub(crate) fn began(&self) -> Instant {
         self.began
     }
 
-    /// When the window ends.
+    /// Returns the end time of the window.
     pub(crate) fn end(&self) -> Instant {
         self.recorder.borrow().end()
     }
 }
 
-/// A request in flight.
+/// Tracks one in-flight request, and records it as unanswered if dropped before it completes.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     shared: Option<Rc<Shared>>,
@@ -147,7 +149,7 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// It has ended; returns when.
+    /// Records the request's result and returns its completion time.
     pub(crate) fn end(mut self, result: Result<(), OpError>) -> Instant {
         let now = clock::now();
         if let Some(shared) = self.shared.take() {

@@ -1,8 +1,9 @@
-//! What is asked for: a stream of operations over the data set, the same one for every target and every run with the
-//! same seed.
+//! Workloads generate a stream of operations over the dataset. A given seed produces the same
+//! stream for every target and every run.
 //!
-//! One generator serves all requests of a run: it stays in the cache, and the sequence of operations depends on the
-//! seed alone (which connection carries one does not).
+//! A single generator serves all requests of a run. This keeps it in the CPU cache and makes the
+//! sequence of operations depend only on the seed. The assignment of operations to connections is
+//! not deterministic.
 
 use std::{fmt, rc::Rc};
 
@@ -17,72 +18,74 @@ use super::{
     ycsb::{Action, Mix},
 };
 
-/// Newly inserted keys that are not read yet: their insertion may be under way.
+/// The number of most recently inserted keys to exclude from reads, because their inserts may still
+/// be in flight.
 const JUST_INSERTED: u64 = 256;
 
-/// Which keys are asked for.
+/// The key access distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Distribution {
-    /// Every key alike.
+    /// All keys are equally likely.
     Uniform,
-    /// Zipf with exponent 0.99.
+    /// A few hot keys receive most requests (Zipf with exponent 0.99).
     Zipfian,
-    /// The same, and the newest key is the hottest.
+    /// The most recently inserted keys receive most requests (Zipf with exponent 0.99).
     Latest,
 }
 
-/// How a key is asked for.
+/// How a snapshot read fetches a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// By its name.
+    /// With a KvGet request.
     Get,
-    /// By a plan for what lies in a table, as SQL layers do.
+    /// With a coprocessor request on the SQL table, as a SQL layer would.
     Query,
 }
 
-/// The mix of operations.
+/// A named mix of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Workload {
-    /// Point reads.
+    /// Raw point reads.
     RawGet,
-    /// Writes.
+    /// Raw single-key writes.
     RawPut,
-    /// Point reads and writes (`--read-percent`).
+    /// Raw point reads and writes (see `--read-percent`).
     RawMixed,
-    /// Short scans (`--scan-limit`).
+    /// Short raw range scans (see `--scan-limit`).
     RawScan,
-    /// Point reads of one snapshot.
+    /// KvGet point reads from one snapshot.
     TxnRead,
-    /// Queries of SQL layers for a row by its primary key.
+    /// SQL point queries that fetch a row by primary key.
     SqlPoint,
-    /// Queries of SQL layers for an entry of a unique index.
+    /// SQL point queries that look up a row ID in a unique index.
     SqlIndex,
-    /// Transactions that write (`--keys-per-txn`).
+    /// Write-only transactions (see `--keys-per-txn`).
     TxnWrite,
-    /// Transactions that read some keys and write others (`--keys-per-txn`, `--read-percent`).
+    /// Transactions that read some keys and write others (see `--keys-per-txn` and
+    /// `--read-percent`).
     TxnMixed,
-    /// Transfers of a bank (TPC-B).
+    /// TPC-B style bank transfers.
     #[value(skip)]
     Tpcb,
-    /// Increments of one number.
+    /// Transactions that all increment the same counter.
     #[value(skip)]
     Contention,
-    /// YCSB A: half reads, half updates.
+    /// YCSB workload A: 50% reads, 50% updates.
     YcsbA,
-    /// YCSB B: reads, 5 % updates.
+    /// YCSB workload B: 95% reads, 5% updates.
     YcsbB,
-    /// YCSB C: reads.
+    /// YCSB workload C: 100% reads.
     YcsbC,
-    /// YCSB D: reads of the latest records, 5 % inserts.
+    /// YCSB workload D: 95% reads of recent records, 5% inserts.
     YcsbD,
-    /// YCSB E: scans of up to --scan-limit records, 5 % inserts.
+    /// YCSB workload E: 95% scans of up to --scan-limit records, 5% inserts.
     YcsbE,
-    /// YCSB F: half reads, half read-modify-write.
+    /// YCSB workload F: 50% reads, 50% read-modify-writes.
     YcsbF,
 }
 
 impl Workload {
-    /// The name on the command line and in reports.
+    /// Returns the name used on the command line and in reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Workload::RawGet => "raw-get",
@@ -105,12 +108,12 @@ impl Workload {
         }
     }
 
-    /// Whether it finds nothing in an empty store.
+    /// Returns true if the workload reads keys and thus needs the dataset to be loaded.
     pub(crate) fn reads(self) -> bool {
         !matches!(self, Workload::RawPut | Workload::TxnWrite)
     }
 
-    /// The API that it uses; `None`: either.
+    /// Returns the API that the workload requires, or `None` if it can use either.
     pub(crate) fn api(self) -> Option<Api> {
         match self {
             Workload::RawGet | Workload::RawPut | Workload::RawMixed | Workload::RawScan => {
@@ -132,7 +135,8 @@ impl Workload {
         }
     }
 
-    /// How it asks for keys, if it reads those of one snapshot and does nothing else.
+    /// Returns the read method if the workload only reads from a single snapshot, and `None`
+    /// otherwise.
     pub(crate) fn ask(self) -> Option<Ask> {
         match self {
             Workload::TxnRead => Some(Ask::Get),
@@ -141,7 +145,7 @@ impl Workload {
         }
     }
 
-    /// What its keys are of a table, if they belong to one.
+    /// Returns the part of the SQL table that the workload reads, or `None` if it uses plain keys.
     pub(crate) fn stored(self) -> Option<Stored> {
         match self {
             Workload::SqlPoint => Some(Stored::Rows),
@@ -150,7 +154,7 @@ impl Workload {
         }
     }
 
-    /// Which keys are asked for unless somebody says otherwise.
+    /// Returns the workload's default key distribution.
     pub(crate) fn distribution(self) -> Distribution {
         match self {
             Workload::YcsbD => Distribution::Latest,
@@ -166,54 +170,55 @@ impl fmt::Display for Workload {
     }
 }
 
-/// One operation: a request, or what takes several.
+/// One benchmark operation, which may take several requests.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
-    /// Read the value of a key.
+    /// Reads a key.
     Get {
-        /// The key.
+        /// The key to read.
         key: Bytes,
     },
-    /// Set a key.
+    /// Writes a key.
     Put {
-        /// The key.
+        /// The key to write.
         key: Bytes,
-        /// Its new value.
+        /// The new value.
         value: Bytes,
     },
-    /// Read the pairs from a key on.
+    /// Scans forward from a key.
     Scan {
-        /// The first key.
+        /// The inclusive start key.
         start: Bytes,
-        /// How many pairs.
+        /// The maximum number of pairs to return.
         limit: u32,
     },
-    /// Read a key, then set it.
+    /// Reads a key and then overwrites it (read-modify-write).
     Modify {
-        /// The key.
+        /// The key to read and write.
         key: Bytes,
-        /// Its new value.
+        /// The new value.
         value: Bytes,
     },
-    /// Read some keys and set others, all at once or not at all.
+    /// Reads some keys and writes others in one transaction.
     Txn(Box<Txn>),
-    /// Move money, all at once or not at all.
+    /// Performs a bank transfer in one transaction.
     Transfer(Transfer),
-    /// Add one to the number that everybody adds to.
+    /// Increments the shared counter in one transaction.
     Increment,
 }
 
-/// What a transaction does. No key is in it twice.
+/// The reads and writes of a transaction. Each key appears at most once.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Txn {
-    /// Keys to read.
+    /// The keys to read.
     pub(crate) reads: Vec<Bytes>,
-    /// Keys to set, with their new values.
+    /// The keys to write, with their new values.
     pub(crate) writes: Vec<(Bytes, Bytes)>,
 }
 
 impl Op {
-    /// The key that decides which region gets it. `None`: it is a transaction, and no request of its own.
+    /// Returns the key used to route the operation to a region, or `None` for a transaction, which
+    /// is not a single request.
     pub(crate) fn key(&self) -> Option<&Bytes> {
         match self {
             Op::Get { key }
@@ -224,7 +229,8 @@ impl Op {
         }
     }
 
-    /// What is left of it when its first request has been answered.
+    /// Returns the write that follows the read of a read-modify-write, or `None` for other
+    /// operations.
     pub(crate) fn after_read(&self) -> Option<Op> {
         match self {
             Op::Modify { key, value } => Some(Op::Put { key: key.clone(), value: value.clone() }),
@@ -232,7 +238,7 @@ impl Op {
         }
     }
 
-    /// Whether it writes.
+    /// Returns true if the operation writes.
     pub(crate) fn is_put(&self) -> bool {
         match self {
             Op::Get { .. } | Op::Scan { .. } => false,
@@ -242,7 +248,7 @@ impl Op {
     }
 }
 
-/// Makes the operations of a run, one after the other.
+/// Generates the sequence of operations for a run.
 #[derive(Debug)]
 pub(crate) struct Generator {
     workload: Workload,
@@ -251,9 +257,9 @@ pub(crate) struct Generator {
     values: Values,
     read_percent: u8,
     scan_limit: u32,
-    /// Keys of a transaction.
+    /// The number of keys per transaction.
     txn_keys: usize,
-    /// Between two keys of a transaction, if they have to lie in different regions.
+    /// The index distance between a transaction's keys, if they must be in different regions.
     stride: Option<u64>,
     branches: u64,
     inserted: u64,
@@ -261,7 +267,7 @@ pub(crate) struct Generator {
 }
 
 impl Generator {
-    /// A generator that starts from `seed`.
+    /// Creates a generator whose output is determined by `seed`.
     pub(crate) fn new(
         workload: Workload,
         dataset: Rc<Dataset>,
@@ -287,7 +293,8 @@ impl Generator {
         }
     }
 
-    /// The same with transactions of this shape.
+    /// Applies the transaction options: keys per transaction, region spread and number of bank
+    /// branches.
     pub(crate) fn with_txns(self, txns: &TxnArgs) -> Generator {
         let count = self.dataset.count();
         Generator {
@@ -298,7 +305,7 @@ impl Generator {
         }
     }
 
-    /// The next operation.
+    /// Generates the next operation.
     pub(crate) fn next_op(&mut self) -> Op {
         match self.workload {
             Workload::RawGet | Workload::TxnRead | Workload::SqlPoint | Workload::SqlIndex => {
@@ -328,11 +335,11 @@ impl Generator {
         }
     }
 
-    /// The next key that is there.
+    /// Chooses the next existing key.
     fn key(&mut self) -> Bytes {
         let index = self.choice.index(&mut self.rng);
         match self.choice {
-            // What was inserted is newer than what was loaded.
+            // Shift the choice towards the inserted keys, which are newer than the loaded ones.
             Choice::Latest { .. } => {
                 self.dataset.key(index + self.inserted.saturating_sub(JUST_INSERTED))
             }
@@ -410,7 +417,7 @@ mod tests {
         Generator::new(workload, dataset, Choice::uniform(100), 30, 10, seed)
     }
 
-    /// Transactions as the options say.
+    /// Returns the stream of transactions generated with the given command-line options.
     fn txns(workload: Workload, options: &str) -> impl Iterator<Item = Txn> {
         #[derive(Parser)]
         struct Line {
@@ -442,7 +449,7 @@ mod tests {
         let reads = (0..10_000).filter(|_| !generator.next_op().is_put()).count();
         assert!(
             (2_700..3_300).contains(&reads),
-            "{reads} of 10,000 are reads, 30 % were asked for"
+            "expected about 30% reads, got {reads} of 10,000"
         );
     }
 
@@ -451,7 +458,7 @@ mod tests {
         let mut generator = generator(Workload::RawPut, 1);
         for _ in 0..100 {
             let Op::Put { key, value } = generator.next_op() else {
-                panic!("raw-put made something else")
+                panic!("raw-put should only generate puts")
             };
             generator.dataset.verify(&key, &value).unwrap();
         }
@@ -470,8 +477,8 @@ mod tests {
             let distinct: BTreeSet<&Bytes> = keys.clone().collect();
             assert_eq!(distinct.len(), keys.count());
         }
-        assert!((4_500..=5_000).contains(&(reads + writes)), "few were drawn twice");
-        assert!((1_200..1_800).contains(&reads), "{reads} reads, 30 % were asked for");
+        assert!((4_500..=5_000).contains(&(reads + writes)), "few keys should be dropped as duplicates");
+        assert!((1_200..1_800).contains(&reads), "expected about 30% reads, got {reads}");
     }
 
     #[test]
@@ -482,7 +489,7 @@ mod tests {
             let regions: BTreeSet<u64> = txn.writes.iter().map(|(key, _)| region(key)).collect();
             assert_eq!(regions.len(), 3);
         }
-        // More keys than regions: still each once.
+        // Keys are still distinct when there are more keys than regions.
         let many = "--keys-per-txn 50 --across-regions 4";
         assert!(txns(Workload::TxnWrite, many).take(100).all(|txn| txn.writes.len() == 50));
     }

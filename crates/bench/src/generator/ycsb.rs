@@ -1,27 +1,29 @@
-//! The six mixes of YCSB ("Benchmarking Cloud Serving Systems with YCSB", 2010), with their usual shares.
+//! The six YCSB core workloads ("Benchmarking Cloud Serving Systems with YCSB", 2010), with their
+//! standard operation mixes.
 //!
-//! Records are values as all workloads have them (`--value-size 1000` is YCSB's own size), and an update writes the whole
-//! record. What is inserted follows the loaded keys, so that a scan and "the latest" find it.
+//! Records are ordinary benchmark values, and an update overwrites the whole record. Use
+//! `--value-size 1000` to match YCSB's record size. Inserted keys sort after the loaded keys, so
+//! scans and the "latest" distribution reach them.
 
-/// One of the mixes.
+/// The operation mix of a YCSB workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mix {
-    /// Shares in percent, in the order of [`Action`]; together 100.
+    /// The percentage of each [`Action`], in declaration order. They sum to 100.
     shares: [u8; 5],
 }
 
-/// What is done to a record.
+/// A YCSB operation type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Read one.
+    /// Reads a record.
     Read,
-    /// Overwrite one.
+    /// Overwrites a record.
     Update,
-    /// Add one.
+    /// Inserts a new record.
     Insert,
-    /// Read some in order.
+    /// Reads a range of records in key order.
     Scan,
-    /// Read one, then overwrite it.
+    /// Reads a record and then overwrites it.
     Modify,
 }
 
@@ -29,20 +31,20 @@ const ACTIONS: [Action; 5] =
     [Action::Read, Action::Update, Action::Insert, Action::Scan, Action::Modify];
 
 impl Mix {
-    /// Sessions: updates are as frequent as reads.
+    /// Workload A (session store): half reads, half updates.
     pub(crate) const A: Mix = Mix { shares: [50, 50, 0, 0, 0] };
-    /// Tags of photos: mostly reads.
+    /// Workload B (photo tagging): mostly reads.
     pub(crate) const B: Mix = Mix { shares: [95, 5, 0, 0, 0] };
-    /// Profiles: reads only.
+    /// Workload C (user profile cache): only reads.
     pub(crate) const C: Mix = Mix { shares: [100, 0, 0, 0, 0] };
-    /// News: reads of what was just inserted.
+    /// Workload D (status updates): mostly reads of recently inserted records.
     pub(crate) const D: Mix = Mix { shares: [95, 0, 5, 0, 0] };
-    /// Threads: short scans.
+    /// Workload E (threaded conversations): mostly short scans.
     pub(crate) const E: Mix = Mix { shares: [0, 0, 5, 95, 0] };
-    /// Accounts: records are read, changed and written back.
+    /// Workload F (user database): half reads, half read-modify-writes.
     pub(crate) const F: Mix = Mix { shares: [50, 0, 0, 0, 50] };
 
-    /// The action of a number below 100.
+    /// Maps a random number in `0..100` to an action.
     pub(crate) fn action(self, drawn: u8) -> Action {
         let mut end = 0;
         for (action, share) in ACTIONS.into_iter().zip(self.shares) {

@@ -1,31 +1,37 @@
-//! Zipf-distributed ranks by rejection-inversion (Hörmann and Derflinger, 1996).
+//! Samples Zipf-distributed ranks using rejection-inversion (Hörmann and Derflinger, 1996).
 //!
-//! Rank `k` of `1..=n` has a probability proportional to `k^-s`. The idea: the area under the continuous `x^-s` is
-//! easy to invert; draw a point of that area, round to the nearest rank, and reject the few points that the rounding
-//! gave too much. It needs no table, so ten million keys cost what ten do, and about 1.1 tries per number.
+//! Rank `k` in `1..=n` has a probability proportional to `k^-s`. The integral of the continuous
+//! function `x^-s` is easy to invert. The sampler picks a uniform point in the area under that
+//! curve, inverts it and rounds to the nearest rank. It rejects the few points that would
+//! overweight that rank. No lookup table is needed, so the cost is independent of `n`, at about 1.1
+//! attempts per sample.
 //!
-//! Invariant: every rank is in `1..=n`. Exponents are positive and not 1 (0.99 is the field's "zipfian").
+//! Invariant: every sample is in `1..=n`. The exponent must be positive and not equal to 1.
+//! Benchmarks conventionally use 0.99.
 
-/// A distribution over the ranks `1..=n`.
+/// A Zipf distribution over the ranks `1..=n`.
 #[derive(Clone, Debug)]
 pub(crate) struct Zipf {
     n: f64,
     exponent: f64,
-    /// Area up to the left edge of rank 1, where its whole probability is put as a bar.
+    /// The lower bound of the sampled area. It is chosen so that rank 1 covers an area of exactly
+    /// its weight.
     area_first: f64,
-    /// Area up to the right edge of rank `n`.
+    /// The upper bound of the sampled area, at the right edge of rank `n`.
     area_last: f64,
-    /// Ranks that lie no further than this above the point are accepted without computing the area.
+    /// A rank that exceeds the sampled `x` by at most this much is accepted without the full
+    /// rejection test.
     shortcut: f64,
 }
 
 impl Zipf {
-    /// Ranks up to `n` (at least 1) with this exponent (positive, not 1).
+    /// Creates a distribution over `1..=n`. `n` must be at least 1, and `exponent` must be positive
+    /// and not equal to 1.
     pub(crate) fn new(n: u64, exponent: f64) -> Zipf {
-        assert!(n >= 1, "a distribution over no ranks");
+        assert!(n >= 1, "Zipf distribution needs at least one rank");
         assert!(
             exponent > 0.0 && (exponent - 1.0).abs() > 1e-6,
-            "exponent {exponent} is not supported"
+            "Zipf exponent must be positive and not 1, got {exponent}"
         );
         let n = n as f64;
         let mut zipf = Zipf { n, exponent, area_first: 0.0, area_last: 0.0, shortcut: 0.0 };
@@ -35,7 +41,7 @@ impl Zipf {
         zipf
     }
 
-    /// Draws a rank.
+    /// Samples a rank.
     pub(crate) fn rank(&self, rng: &mut fastrand::Rng) -> u64 {
         loop {
             let point = self.area_last + rng.f64() * (self.area_first - self.area_last);
@@ -47,19 +53,19 @@ impl Zipf {
         }
     }
 
-    /// The weight of a rank, not normalised.
+    /// Returns the unnormalised weight of rank `x`.
     fn weight(&self, x: f64) -> f64 {
         x.powf(-self.exponent)
     }
 
-    /// The integral of the weight from 1 to `x`.
+    /// Returns the integral of the weight function from 1 to `x`.
     fn area(&self, x: f64) -> f64 {
         (x.powf(1.0 - self.exponent) - 1.0) / (1.0 - self.exponent)
     }
 
-    /// Where the integral reaches `area`.
+    /// Returns the `x` at which the integral equals `area`.
     fn area_inverse(&self, area: f64) -> f64 {
-        // Rounding may push the base below zero at the left edge for exponents above 1.
+        // Clamp the base, because rounding errors can make it negative for exponents above 1.
         (1.0 + area * (1.0 - self.exponent)).max(0.0).powf(1.0 / (1.0 - self.exponent))
     }
 }
@@ -68,7 +74,7 @@ impl Zipf {
 mod tests {
     use super::*;
 
-    /// Counts of `draws` ranks, and what the definition expects of each.
+    /// Takes `samples` samples and returns the observed and expected count of each rank.
     fn observed_and_expected(n: u64, exponent: f64, draws: u64) -> (Vec<f64>, Vec<f64>) {
         let zipf = Zipf::new(n, exponent);
         let mut rng = fastrand::Rng::with_seed(7);
@@ -87,7 +93,8 @@ mod tests {
             let (observed, expected) = observed_and_expected(n, exponent, 400_000);
             let chi_square: f64 =
                 observed.iter().zip(&expected).map(|(o, e)| (o - e) * (o - e) / e).sum();
-            // Mean of chi-square is its degrees of freedom, its variance twice that: five sigmas.
+            // The chi-square mean equals the degrees of freedom, and the variance is twice that.
+            // Allow five standard deviations.
             let freedom = (n - 1) as f64;
             let bound = freedom + 5.0 * (2.0 * freedom).sqrt() + 5.0;
             assert!(

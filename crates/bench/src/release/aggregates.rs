@@ -1,4 +1,4 @@
-//! What point reads notice while the stores compute aggregates over the same rows, one after the other.
+//! Measures point read latency while the stores continuously compute aggregates over the same rows.
 
 use std::{cell::Cell, fmt, time::Instant};
 
@@ -24,10 +24,10 @@ use crate::{
 /// Arguments of `bench sql-aggregates`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AggregatesArgs {
-    /// How often reads are measured without aggregates and with them.
+    /// Number of rounds. Each round measures reads once without aggregates and once with them.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
-    /// Aggregates that are computed at a time.
+    /// Number of aggregate queries to run concurrently.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_count)]
     pub(crate) aggregates: usize,
     #[command(flatten)]
@@ -39,16 +39,17 @@ pub(crate) struct AggregatesArgs {
 pub(crate) struct AggregatesReport {
     #[serde(flatten)]
     pub(crate) setting: Setting,
-    /// 99th percentile of reads, beside aggregates by quiet: the median of the rounds.
+    /// The p99 read latency with aggregates relative to without them, as the median over all
+    /// rounds.
     pub(crate) p99_ratio_median: f64,
-    /// Aggregates that were computed at a time.
+    /// The number of concurrent aggregate queries.
     pub(crate) aggregates: usize,
-    /// How many rows a second they went over.
+    /// The rows scanned per second by the aggregate queries.
     pub(crate) aggregated_rows_per_s: f64,
     pub(crate) rounds: Vec<Disturbance>,
 }
 
-/// `tinykv bench sql-aggregates`.
+/// Runs `tinykv bench sql-aggregates`.
 pub(crate) async fn run(
     args: AggregatesArgs,
     endpoints: &[String],
@@ -59,10 +60,11 @@ pub(crate) async fn run(
     print(&measure_aggregates(&target, &args).await?, json)
 }
 
-/// Measures reads of rows, at a quarter of what the target can do unless a rate is given.
+/// Measures row reads with and without concurrent aggregates. Unless a rate is given, reads run at
+/// a quarter of the target's maximum throughput.
 ///
 /// # Errors
-/// An aggregate fails; somebody interrupts.
+/// Returns `Aggregate` if an aggregate query fails, or `Interrupted` if a signal arrives.
 pub(crate) async fn measure_aggregates(
     target: &TikvTarget,
     args: &AggregatesArgs,
@@ -91,7 +93,7 @@ pub(crate) async fn measure_aggregates(
     })
 }
 
-/// Has one aggregate computed after the other.
+/// Runs aggregate queries back to back until `end`, counting them in `computed`.
 async fn count_until(end: Instant, target: &TikvTarget, computed: &Cell<u64>) -> Result<(), Error> {
     while clock::now() < end {
         count(target).await.map_err(|error| Error::Aggregate(error.to_string()))?;
@@ -105,7 +107,7 @@ impl fmt::Display for AggregatesReport {
         let at_a_time = self.aggregates;
         let million = self.aggregated_rows_per_s / 1e6;
         self.rounds.iter().try_for_each(|round| writeln!(f, "{round}"))?;
-        writeln!(f, "aggregates   {at_a_time} at a time, {million:.2} million rows a second")?;
-        write!(f, "p99          {:.2} times the quiet one, median", self.p99_ratio_median)
+        writeln!(f, "aggregates   {at_a_time} concurrent, {million:.2} million rows/s")?;
+        write!(f, "p99          {:.2}x the baseline (median of all rounds)", self.p99_ratio_median)
     }
 }

@@ -1,9 +1,10 @@
-//! A cluster for benchmarks that do to it what nobody wants done to his own: a scheduler and stores, each a process of
-//! this executable, on loopback, with its data in a temporary folder.
+//! A disposable cluster for benchmarks that are too destructive to run on a user's cluster. The
+//! scheduler and stores are child processes of this binary. They listen on loopback and keep their
+//! data in a temporary directory.
 //!
-//! Addresses are chosen once, so that a store that was killed comes back where it was.
+//! Addresses are allocated once, so a killed store restarts on the same address.
 //!
-//! Invariant: a dropped cluster has left neither processes nor files.
+//! Invariant: dropping the cluster leaves no processes or files behind.
 
 use std::{
     fs::{self, File},
@@ -28,16 +29,17 @@ use crate::{
 
 const PROGRAM: &str = "tinykv";
 
-/// How long everything may take to be ready: after a crash stores read all that they have.
+/// How long to wait for a node to become ready. This is generous because stores read all their data
+/// after a crash.
 const READY_SECONDS: u64 = 120;
 
-/// How often it is looked at meanwhile.
+/// The poll interval while waiting for a node to become ready.
 const READY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Tells the folders of one process apart.
+/// A counter that makes directory names unique within this process.
 static CLUSTERS: AtomicU32 = AtomicU32::new(0);
 
-/// A running cluster.
+/// A running temporary cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     folder: PathBuf,
@@ -49,9 +51,9 @@ pub(crate) struct Cluster {
 #[derive(Debug)]
 struct Node {
     name: String,
-    /// What it is started with.
+    /// The node's command-line arguments.
     arguments: Vec<String>,
-    /// Where it listens (host:port).
+    /// The listen address (host:port).
     address: String,
     log: PathBuf,
     ready_file: PathBuf,
@@ -59,8 +61,9 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts a scheduler and so many stores, with these settings (`KEY=VALUE`) and data below `data_dir` (the system's
-    /// temporary folder by default). With certificates it speaks TLS. Returns when every region has all its replicas.
+    /// Starts a scheduler and `stores` stores with the given settings (`KEY=VALUE`), and waits
+    /// until every region is fully replicated. Data is stored under `data_dir`, or the system's
+    /// temporary directory by default. TLS is enabled if `certificates` is given.
     pub(crate) async fn start(
         stores: usize,
         mut settings: Vec<String>,
@@ -82,9 +85,9 @@ impl Cluster {
         fs::create_dir_all(&folder)
             .map_err(|source| Error::File { path: folder.clone(), source })?;
         let ports = free_ports(1 + 2 * stores)
-            .map_err(|source| Error::Machine { what: "ports", source })?;
+            .map_err(|source| Error::Machine { what: "allocate ports", source })?;
         let mut addresses = ports.into_iter().map(|port| format!("127.0.0.1:{port}"));
-        let mut address = || addresses.next().expect("as many as are taken");
+        let mut address = || addresses.next().expect("enough ports should have been allocated");
 
         let at = address();
         let roles = ["--roles", "scheduler", "--scheduler-addr", &at];
@@ -97,7 +100,7 @@ impl Cluster {
             Node::new(&folder, &format!("store-{number}"), &at, &roles, settings)
         });
         let stores = stores.collect();
-        // From here on everything goes away whatever happens.
+        // From here on, dropping `cluster` cleans up the processes and files on any error.
         let mut cluster = Cluster { folder, security, scheduler, stores };
         warn_if_in_memory(&cluster.folder);
         cluster.scheduler.start()?;
@@ -108,22 +111,23 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Where clients find the scheduler.
+    /// Returns the scheduler endpoints for clients.
     pub(crate) fn endpoints(&self) -> [String; 1] {
         [self.scheduler.address.clone()]
     }
 
-    /// The scheduler's other face.
+    /// Returns a client for the scheduler's HTTP API.
     pub(crate) fn pd(&self) -> Pd {
         Pd::new(&self.scheduler.address, &self.security)
     }
 
-    /// How clients speak with it.
+    /// Returns the TLS configuration that clients need.
     pub(crate) fn security(&self) -> &Security {
         &self.security
     }
 
-    /// Makes certificates for another cluster on this machine. They go with this one's data.
+    /// Generates TLS certificates for another local cluster. They are deleted together with this
+    /// cluster's data.
     pub(crate) async fn certificates(&self) -> Result<CertificateFiles, Error> {
         let folder = self.folder.join("tls");
         let dir = folder.display().to_string();
@@ -134,12 +138,13 @@ impl Cluster {
         Ok(CertificateFiles { ca, cert, key })
     }
 
-    /// Starts the stores, which do not run, and waits for nothing.
+    /// Starts all stores without waiting for them to become ready. They must not already be
+    /// running.
     pub(crate) fn start_stores(&mut self) -> Result<(), Error> {
         self.stores.iter_mut().try_for_each(Node::start)
     }
 
-    /// Waits until all stores say that they are ready.
+    /// Waits until all stores are ready.
     pub(crate) async fn until_ready(&mut self) -> Result<(), Error> {
         for store in &mut self.stores {
             store.until_ready().await?;
@@ -147,13 +152,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGKILL to all stores at once; returns when they are gone.
+    /// Sends SIGKILL to all stores at once and waits for them to exit.
     pub(crate) fn kill_stores(&mut self) {
         self.stores.iter_mut().for_each(Node::strike);
         self.stores.iter_mut().for_each(Node::end);
     }
 
-    /// Bytes of the files of all stores whose path has a part called `name`.
+    /// Returns the total size of the cluster's files that have `name` as a path component.
     pub(crate) fn disk_bytes(&self, name: &str) -> u64 {
         fn sum(folder: &Path, name: &str, counts: bool) -> u64 {
             let entries = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -180,7 +185,8 @@ impl Drop for Cluster {
     }
 }
 
-/// This program, without the variables of the caller's own cluster: they would change what is measured.
+/// Returns a command that runs this binary. The user's `TINYKV_*` environment variables are
+/// removed, because they would skew the results.
 fn program() -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     let foreign = std::env::vars_os().map(|(name, _)| name);
@@ -191,7 +197,7 @@ fn program() -> io::Result<Command> {
     Ok(command)
 }
 
-/// Runs a command of this program to its end.
+/// Runs a `tinykv` subcommand to completion.
 pub(crate) async fn tinykv(arguments: &[&str]) -> Result<(), Error> {
     let arguments: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
     let run = move || program()?.args(arguments).output();
@@ -228,7 +234,7 @@ impl Node {
     }
 
     fn start(&mut self) -> Result<(), Error> {
-        // Of the start before.
+        // Remove the ready file left by the previous start.
         let _ = fs::remove_file(&self.ready_file);
         let log = File::options().create(true).append(true).open(&self.log).map_err(failed)?;
         let mut command = program().map_err(failed)?;
@@ -254,9 +260,9 @@ impl Node {
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL to the process without waiting for it to exit.
     fn strike(&mut self) {
-        // It may be gone already; then there is nothing to do.
+        // Ignore errors, since the process may already have exited.
         let _ = self.process.as_mut().map(Child::kill);
     }
 

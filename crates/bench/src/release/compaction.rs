@@ -1,4 +1,4 @@
-//! What writers notice while the stores merge all their data.
+//! Measures write latency while the stores run full compactions.
 
 use std::{fmt, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// How long one store may take to merge its data.
+/// The timeout for one store's full compaction.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// Arguments of `bench compaction`.
@@ -34,11 +34,11 @@ pub(crate) struct CompactionArgs {
 pub(crate) struct CompactionReport {
     #[serde(flatten)]
     pub(crate) disturbance: Disturbance,
-    /// How often each store has merged everything.
+    /// The number of full compactions that each store completed.
     pub(crate) compactions: u32,
 }
 
-/// `tinykv bench compaction`.
+/// Runs `tinykv bench compaction`.
 pub(crate) async fn run(
     args: CompactionArgs,
     endpoints: &[String],
@@ -48,17 +48,19 @@ pub(crate) async fn run(
     print(&measure_compaction(&target, &args.load).await?, json)
 }
 
-/// Has the stores merge their data over and over during the second window.
+/// Measures writes in a baseline window, and then in a window during which all stores run
+/// back-to-back full compactions.
 ///
 /// # Errors
-/// A store does not know how, or fails.
+/// Returns `Usage` if no status address is known, or `Store` if a store does not support compaction
+/// requests or fails one.
 pub(crate) async fn measure_compaction(
     target: &TikvTarget,
     load: &LoadArgs,
 ) -> Result<CompactionReport, Error> {
     let Servers { status: stores, security, .. } = target.servers();
     if stores.is_empty() {
-        return Err(Error::Usage("the stores have no status ports: see --status".to_owned()));
+        return Err(Error::Usage("cannot trigger compactions: no store status address is known; pass one with --status".to_owned()));
     }
     let merging = async {
         tokio::time::sleep(load.warmup).await;
@@ -75,7 +77,7 @@ pub(crate) async fn measure_compaction(
     Ok(CompactionReport { disturbance, compactions })
 }
 
-/// Has a store merge all its data, and waits until it has.
+/// Triggers a full compaction on a store and waits for it to finish.
 async fn compact(status_address: &str, security: &Security) -> Result<(), Error> {
     let failed = |reason: String| Error::Store { address: status_address.to_owned(), reason };
     let answer = http::ask(security, status_address, "POST /compact", "", PATIENCE)
@@ -90,6 +92,6 @@ async fn compact(status_address: &str, security: &Security) -> Result<(), Error>
 
 impl fmt::Display for CompactionReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n  compactions  {} of each store", self.disturbance, self.compactions)
+        write!(f, "{}\n  compactions  {} per store", self.disturbance, self.compactions)
     }
 }

@@ -1,8 +1,9 @@
-//! `tinykv bench contention`: more and more clients that all want the same key.
+//! `tinykv bench contention`: measures throughput as more and more clients update the same key.
 //!
-//! Each transaction reads one number and writes it back with one added. What is worth knowing is the shape: what many
-//! clients get through together may be less than what one does, but it must not go on falling. The number is compared with
-//! what was acknowledged after every step, because the quickest way to end a conflict is to lose an update.
+//! Each transaction reads a counter and writes it back incremented by one. What matters is the
+//! shape of the curve: total throughput may be lower with many clients than with one, but it must
+//! level off. After each step the counter is checked against the acknowledged commits, because lost
+//! updates would make conflict handling look faster than it is.
 
 use std::{fmt, time::Duration};
 
@@ -25,33 +26,33 @@ use crate::{
     },
 };
 
-/// Characters of the longest bar.
+/// The width of the longest bar in the report's chart, in characters.
 const BAR: f64 = 30.0;
 
 /// Arguments of `bench contention`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ContentionArgs {
-    /// Numbers of clients, one after the other.
+    /// Comma-separated client counts to measure, in order.
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,4,16,64,256", value_parser = parse_count)]
     pub(crate) clients: Vec<usize>,
-    /// How long to measure each.
+    /// Duration of the measurement for each client count, in seconds.
     #[arg(long, default_value = "3", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
-    /// Connections to each store.
+    /// Number of connections to each store.
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = parse_count)]
     pub(crate) connections: usize,
-    /// Requests per BatchCommands message at most; unary requests without it.
+    /// Send up to this many requests per BatchCommands message instead of using unary calls.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) batch: Option<usize>,
-    /// Commit in two phases. Without it commits have one phase, where the store allows that.
+    /// Always use two-phase commit. By default, one-phase commit is used where the store allows it.
     #[arg(long)]
     pub(crate) two_phase: bool,
-    /// How the cluster is spoken with.
+    /// The TLS configuration for connections to the cluster.
     #[arg(skip)]
     pub(crate) security: client::Security,
 }
 
-/// What so many clients came to.
+/// The results for one locking mode and client count.
 #[derive(Clone, Debug, Serialize)]
 struct Step {
     locking: &'static str,
@@ -61,14 +62,14 @@ struct Step {
     audit: Audit,
 }
 
-/// The report.
+/// The report of `bench contention`.
 #[derive(Clone, Debug, Serialize)]
 struct Contention {
     seconds: f64,
     steps: Vec<Step>,
 }
 
-/// `tinykv bench contention`.
+/// Runs `tinykv bench contention`.
 pub(crate) async fn run(
     args: ContentionArgs,
     endpoints: &[String],
@@ -115,7 +116,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
 
 impl fmt::Display for Contention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "transactions that add one to the same number, {:.1} s each", self.seconds)?;
+        write!(f, "transactions incrementing a single counter, {:.1} s per step", self.seconds)?;
         let most = self.steps.iter().map(|step| step.figures.ops_per_s).fold(1.0, f64::max);
         let mut locking = "";
         for step in &self.steps {

@@ -1,7 +1,8 @@
-//! What users of a certain rate notice when something large goes on: a quiet window, and one in which it does.
+//! Measures how a heavy background event, such as a compaction, affects foreground latency. The
+//! same load runs in a quiet baseline window and in a window disturbed by the event.
 //!
-//! The load is an open loop, so that a stall is charged to every request that was due during it. Without a rate of the
-//! caller's it is half of what the target can do.
+//! The load is an open loop, so a stall is charged to every request that was due during it. Unless
+//! the caller sets a rate, it runs at half of the target's maximum throughput.
 
 use std::{fmt, future::Future, time::Duration};
 
@@ -23,26 +24,28 @@ use crate::{
     },
 };
 
-/// How long the target shows what it can do.
+/// The length of the window that measures the target's maximum throughput.
 const CAPACITY_WINDOW: Duration = Duration::from_secs(4);
 
-/// The two windows.
+/// The results of the baseline (`quiet`) window and the disturbed window.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Disturbance {
     #[serde(flatten)]
     pub(crate) setting: Setting,
-    /// 99th percentile, disturbed by quiet.
+    /// The p99 latency of the disturbed window, relative to the baseline.
     pub(crate) p99_ratio: f64,
-    /// What was done in the worst second of the disturbed window, of the rate.
+    /// The throughput in the worst second of the disturbed window, as a fraction of the request
+    /// rate.
     pub(crate) worst_second: f64,
     pub(crate) quiet: Figures,
     pub(crate) disturbed: Figures,
 }
 
-/// Measures `workload`, quiet and then while `event` goes on, which begins with the second window and may outlast it.
+/// Measures `workload` in a baseline window and then while `event` runs. The event starts with the
+/// second window and may outlast it.
 ///
 /// # Errors
-/// Those of `event`; somebody interrupts.
+/// Returns any error from `event`, or `Interrupted` if a signal arrives.
 pub(crate) async fn while_disturbed<T>(
     target: &dyn Target,
     workload: Workload,
@@ -52,7 +55,8 @@ pub(crate) async fn while_disturbed<T>(
     Baseline::measure(target, workload, load).await?.beside(event).await
 }
 
-/// The quiet window alone, for callers that have several events: the target may be busy with one long after its end.
+/// A baseline window measured in advance. Callers with several events take all baselines first,
+/// because an event may keep the target busy long after it ends.
 pub(crate) struct Baseline<'a> {
     target: &'a dyn Target,
     workload: Workload,
@@ -62,7 +66,7 @@ pub(crate) struct Baseline<'a> {
 }
 
 impl<'a> Baseline<'a> {
-    /// Measures the quiet window.
+    /// Measures the baseline window.
     pub(crate) async fn measure(
         target: &'a dyn Target,
         workload: Workload,
@@ -73,11 +77,11 @@ impl<'a> Baseline<'a> {
             None => capacity(target, workload, load).await? / 2.0,
         };
         let load = LoadArgs { rate: Some(rate), ..load.clone() };
-        let quiet = window(target, workload, &load, "quiet").await?;
+        let quiet = window(target, workload, &load, "baseline").await?;
         Ok(Baseline { target, workload, load, rate, quiet })
     }
 
-    /// Measures the same load while `event` goes on.
+    /// Measures the same load while `event` runs.
     pub(crate) async fn beside<T>(
         self,
         event: impl Future<Output = Result<T, Error>>,
@@ -100,7 +104,8 @@ async fn window(
     finished(measure(target, generator, &load.plan(load.warmup), &Progress::new(name)).await?)
 }
 
-/// Requests per second that the target can do for the clients of `load`.
+/// Measures the target's maximum throughput, in requests per second, with a closed loop of
+/// `load.clients` clients.
 pub(crate) async fn capacity(
     target: &dyn Target,
     workload: Workload,
@@ -112,7 +117,7 @@ pub(crate) async fn capacity(
     Ok(finished(measure(target, generator, &plan, &Progress::new("capacity")).await?)?.ops_per_s)
 }
 
-/// Opens a cluster and writes the keys to it, unless that is not wanted.
+/// Opens the cluster for raw requests and loads the dataset, unless `--no-load` is set.
 pub(crate) async fn open_loaded(
     load: &LoadArgs,
     endpoints: &[String],
@@ -128,7 +133,7 @@ pub(crate) async fn open_loaded(
     unless_signalled(target).await
 }
 
-/// Half a window is none.
+/// Returns a window's results, or `Interrupted` if a signal ended the window early.
 pub(crate) fn finished(measurement: Measurement) -> Result<Figures, Error> {
     if measurement.interrupted { Err(Error::Interrupted) } else { Ok(Figures::new(&measurement)) }
 }
@@ -148,7 +153,7 @@ impl Disturbance {
 impl fmt::Display for Disturbance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.setting)?;
-        for (what, figures) in [("quiet", &self.quiet), ("disturbed", &self.disturbed)] {
+        for (what, figures) in [("baseline", &self.quiet), ("disturbed", &self.disturbed)] {
             let (p50, p99) = (figures.p50_us as f64 / 1e3, figures.p99_us as f64 / 1e3);
             let (max, errors) = (figures.max_us as f64 / 1e3, figures.errors);
             let shed = figures.shed;
@@ -159,7 +164,7 @@ impl fmt::Display for Disturbance {
         }
         write!(
             f,
-            "  p99 is {:.2} times the quiet one; in the worst second {:.2} of the rate was done",
+            "  p99 is {:.2}x the baseline; the worst second reached {:.2} of the request rate",
             self.p99_ratio, self.worst_second
         )
     }

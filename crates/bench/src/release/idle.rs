@@ -1,4 +1,5 @@
-//! What a cluster costs while nobody wants anything of it, and what each replica of a region adds to that.
+//! Measures the CPU and memory usage of an idle cluster, and the memory added by each region
+//! replica.
 
 use std::{fmt, time::Duration};
 
@@ -20,37 +21,40 @@ use crate::{
     },
 };
 
-/// How long a cluster may take to come to rest: leaders of new regions move, some tens in a second.
+/// The maximum time to wait for the cluster to settle. The leaders of new regions are rebalanced at
+/// only a few tens per second.
 const CALM_WITHIN: Duration = Duration::from_secs(400);
 
-/// The part of that which one look at its processes takes.
+/// The length of each CPU sample while waiting for the cluster to settle.
 const LOOK: Duration = Duration::from_secs(3);
 
-/// Share of one processor below which it is at rest: what is left of the splits is over then.
+/// The CPU usage, as a fraction of one core, below which the work caused by the splits is
+/// considered finished.
 const CALM_CPU: f64 = 0.1;
 
 /// Arguments of `bench idle`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct IdleArgs {
-    /// Cut the cluster into about so many regions, and say what each replica has added. What is cut stays cut.
+    /// Split the cluster into about this many regions and report the memory added per replica. The
+    /// splits are permanent.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) regions: Option<u64>,
-    /// How long to measure.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value = "10", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
-    /// How the cluster is spoken with.
+    /// The TLS configuration for connections to the cluster.
     #[arg(skip)]
     pub(crate) security: client::Security,
 }
 
-/// What servers cost while they are idle.
+/// The resource usage of the stores while idle.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Idle {
-    /// Regions of the cluster.
+    /// The number of regions in the cluster.
     pub(crate) regions: usize,
-    /// Processor time of all stores, in percent of one processor.
+    /// The combined CPU usage of all stores, as a percentage of one core.
     pub(crate) cpu_percent: f64,
-    /// Memory of all stores at the end.
+    /// The combined resident memory of all stores at the end of the measurement.
     pub(crate) resident_bytes: u64,
 }
 
@@ -59,32 +63,32 @@ pub(crate) struct Idle {
 pub(crate) struct IdleReport {
     pub(crate) stores: usize,
     pub(crate) seconds: f64,
-    /// How it was before regions were cut.
+    /// The idle usage before the splits, if `--regions` is set.
     pub(crate) before: Option<Idle>,
     pub(crate) idle: Idle,
-    /// How long it took to cut the regions.
+    /// The time taken by the splits.
     pub(crate) split_seconds: Option<f64>,
-    /// Memory of each replica that was added.
+    /// The increase in memory per added replica.
     pub(crate) bytes_per_replica: Option<f64>,
 }
 
-/// `tinykv bench idle`.
+/// Runs `tinykv bench idle`.
 pub(crate) async fn run(args: IdleArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
     print(&unless_signalled(measure(&args, endpoints)).await?, json)
 }
 
-/// Measures, cuts the regions, and measures again.
+/// Measures idle usage. If `--regions` is set, then splits the regions and measures again.
 ///
 /// # Errors
-/// The cluster does not answer, or its processes are not on this machine.
+/// Returns an error if the cluster is unreachable or its stores do not run on this machine.
 pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<IdleReport, Error> {
     let regions = args.regions.unwrap_or(1);
-    // Regions are cut between keys that need not be there.
+    // The dataset only provides split keys, so it need not be loaded.
     let load = LoadArgs { keys: regions, security: args.security.clone(), ..LoadArgs::default() };
     let target = open_cluster(&load, endpoints).await?;
     let pids = &target.servers().pids;
     if pids.is_empty() {
-        let message = "the stores' processes are not on this machine: costs are unknown";
+        let message = "cannot measure idle usage: no store processes found on this machine";
         return Err(Error::Usage(message.to_owned()));
     }
     let pd = Pd::new(&endpoints[0], &args.security);
@@ -109,7 +113,8 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
     Ok(report)
 }
 
-/// Waits until the processes are at rest and nothing moves, and says what they cost in `length` then.
+/// Waits until CPU usage is low and leader counts are stable, then measures resource usage for
+/// `length`.
 async fn watch(pids: &[u32], pd: &Pd, length: Duration) -> Result<Idle, Error> {
     let progress = Progress::new("idle");
     let deadline = clock::now() + CALM_WITHIN;
@@ -136,7 +141,7 @@ async fn spent(pids: &[u32], length: Duration) -> Option<Costs> {
     Costs::between(before, process::costs(pids))
 }
 
-/// Processors that were busy.
+/// Returns the average number of CPU cores in use over `length`.
 fn cpu(costs: Option<Costs>, length: Duration) -> f64 {
     costs.map_or(0.0, |costs| costs.cpu.as_secs_f64() / length.as_secs_f64().max(0.001))
 }
@@ -144,19 +149,19 @@ fn cpu(costs: Option<Costs>, length: Duration) -> f64 {
 impl fmt::Display for IdleReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let IdleReport { stores, seconds, before, idle, .. } = self;
-        write!(f, "idle for {seconds:.0} s, {stores} processes of stores")?;
+        write!(f, "idle for {seconds:.0} s, {stores} store processes")?;
         for Idle { regions, cpu_percent, resident_bytes } in before.iter().chain([idle]) {
             let mib = *resident_bytes as f64 / (1 << 20) as f64;
             write!(
                 f,
-                "\n  {regions:>7} regions   {cpu_percent:.1} % of a processor, {mib:.1} MiB"
+                "\n  {regions:>7} regions   {cpu_percent:.1}% of one CPU, {mib:.1} MiB"
             )?;
         }
         if let Some(bytes) = self.bytes_per_replica {
-            write!(f, "\n  each replica      {:.2} KiB", bytes / 1024.0)?;
+            write!(f, "\n  per replica       {:.2} KiB", bytes / 1024.0)?;
         }
         if let Some(seconds) = self.split_seconds {
-            write!(f, "\n  cut in            {seconds:.1} s")?;
+            write!(f, "\n  split time        {seconds:.1} s")?;
         }
         Ok(())
     }
@@ -181,10 +186,7 @@ mod tests {
             split_seconds: Some(4.25),
             bytes_per_replica: Some(3584.0),
         };
-        let expected = "idle for 10 s, 3 processes of stores\n        \
-            1 regions   0.3 % of a processor, 48.0 MiB\n    \
-            10000 regions   0.9 % of a processor, 150.0 MiB\n  \
-            each replica      3.50 KiB\n  cut in            4.2 s";
+        let expected = "idle for 10 s, 3 store processes\n        1 regions   0.3% of one CPU, 48.0 MiB\n    10000 regions   0.9% of one CPU, 150.0 MiB\n  per replica       3.50 KiB\n  split time        4.2 s";
         assert_eq!(report.to_string(), expected);
     }
 

@@ -1,7 +1,7 @@
-//! Release measurements: experiments built on [`crate::generator`].
+//! Release benchmarks, built on [`crate::generator`].
 //!
-//! Each experiment is a subcommand. [`gates`] runs them on clusters that it starts, and compares the results with the
-//! release targets.
+//! Each benchmark is a subcommand. [`gates`] runs them on temporary clusters and compares the
+//! results with the performance targets for a release.
 
 pub(crate) mod aggregates;
 pub(crate) mod cluster;

@@ -1,4 +1,5 @@
-//! What the scheduler says over HTTP of where replicas are, and what it is asked to do about it.
+//! A client for the scheduler's PD-compatible HTTP API, used to inspect replica placement and
+//! submit operators.
 
 use std::time::Duration;
 
@@ -7,23 +8,23 @@ use serde::Deserialize;
 
 use crate::{error::Error, generator::clock};
 
-/// How long one answer may take.
+/// The timeout for one HTTP request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long regions may take to have all their replicas.
+/// How long to wait for all regions to be fully replicated.
 const REPLICATED_SECONDS: u64 = 300;
 
-/// How often it is looked at.
+/// The poll interval while waiting for replication.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// PD's paths on a scheduler's port.
+/// A client for the PD HTTP API of one scheduler member.
 #[derive(Clone, Debug)]
 pub(crate) struct Pd {
     address: String,
     security: Security,
 }
 
-/// A region, as far as replicas are concerned.
+/// The peers of a region.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct RegionPeers {
     pub(crate) peers: Vec<PeerPlace>,
@@ -32,7 +33,7 @@ pub(crate) struct RegionPeers {
     pub(crate) pending_peers: Vec<PeerPlace>,
 }
 
-/// A replica.
+/// A peer and the store that hosts it.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub(crate) struct PeerPlace {
@@ -70,7 +71,7 @@ struct StoreId {
 }
 
 impl Pd {
-    /// Those at `address` (host:port).
+    /// Creates a client for the scheduler at `address` (host:port).
     pub(crate) fn new(address: &str, security: &Security) -> Pd {
         Pd { address: address.to_owned(), security: security.clone() }
     }
@@ -91,35 +92,36 @@ impl Pd {
             .map_err(|error| self.failed(format!("{path}: {error}: {}", answer.body.trim())))
     }
 
-    /// The region with that id.
+    /// Returns the peers of the region with the given ID.
     pub(crate) async fn region(&self, id: u64) -> Result<RegionPeers, Error> {
         self.get(&format!("region/id/{id}")).await
     }
 
-    /// How many regions there are.
+    /// Returns the number of regions.
     pub(crate) async fn region_count(&self) -> Result<usize, Error> {
         Ok(self.get::<Count>("regions/count").await?.count)
     }
 
-    /// The ids of all stores.
+    /// Returns the IDs of all stores.
     pub(crate) async fn stores(&self) -> Result<Vec<u64>, Error> {
         let stores: Stores = self.get("stores").await?;
         Ok(stores.stores.into_iter().map(|entry| entry.store.id).collect())
     }
 
-    /// Has something done to a region: `operator` is what PD's `POST operators` takes.
+    /// Submits a scheduling operator. `operator` is the JSON body for PD's
+    /// `POST /pd/api/v1/operators`.
     pub(crate) async fn operate(&self, operator: &serde_json::Value) -> Result<(), Error> {
         let answer = self.ask("POST /pd/api/v1/operators", &operator.to_string()).await?;
         if answer.is_success() { Ok(()) } else { Err(self.failed(answer.body.trim())) }
     }
 
-    /// How many regions each store leads.
+    /// Returns the number of leaders on each store.
     pub(crate) async fn leader_counts(&self) -> Result<Vec<u64>, Error> {
         let stores: Stores = self.get("stores").await?;
         Ok(stores.stores.into_iter().map(|entry| entry.status.leader_count).collect())
     }
 
-    /// Waits until every region has all its replicas, and all of them vote.
+    /// Waits until no region has missing, learner or pending peers.
     pub(crate) async fn until_replicated(&self) -> Result<(), Error> {
         let deadline = clock::now() + Duration::from_secs(REPLICATED_SECONDS);
         loop {
@@ -131,7 +133,7 @@ impl Pd {
                 return Ok(());
             }
             if deadline < clock::now() {
-                let reason = format!("{troubled} regions lack replicas");
+                let reason = format!("{troubled} regions are not fully replicated");
                 let (program, seconds) = ("the cluster", REPLICATED_SECONDS);
                 return Err(Error::NotReady { program, seconds, reason });
             }
@@ -150,7 +152,7 @@ mod tests {
             "leader": {}, "pending_peers": [{ "id": 4, "store_id": 5, "is_learner": true }], "approximate_size": 1 }"#;
         let region: RegionPeers = serde_json::from_str(text).unwrap();
         assert_eq!(region.peers, [PeerPlace { id: 3, store_id: 1, is_learner: false }]);
-        assert_eq!(region.leader, Some(PeerPlace::default()), "nobody is known to lead");
+        assert_eq!(region.leader, Some(PeerPlace::default()), "an unknown leader should parse as the default peer");
         assert_eq!(region.pending_peers[0].store_id, 5);
     }
 }

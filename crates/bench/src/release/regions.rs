@@ -1,4 +1,5 @@
-//! The same load on more and more regions: what many Raft groups cost.
+//! Measures the overhead of many Raft groups by running the same write load over an increasing
+//! number of regions.
 
 use std::fmt;
 
@@ -23,21 +24,22 @@ use crate::{
 /// Arguments of `bench regions`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RegionsArgs {
-    /// Numbers of regions that have the keys, ascending. What is cut stays cut.
+    /// Comma-separated region counts to split the keys into, in ascending order. The splits are
+    /// permanent.
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,1000,10000", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) regions: Vec<u64>,
     #[command(flatten)]
     pub(crate) load: LoadArgs,
 }
 
-/// The figures with one number of regions.
+/// The results for one region count.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Step {
-    /// Regions that had keys of the data set.
+    /// The number of regions that hold dataset keys.
     pub(crate) regions: usize,
-    /// Rate, of that of the first step.
+    /// Throughput relative to the first step.
     pub(crate) ratio: f64,
-    /// Processor time of all stores per write, of that of the first step.
+    /// The stores' combined CPU time per write, relative to the first step.
     pub(crate) cpu_ratio: Option<f64>,
     #[serde(flatten)]
     pub(crate) figures: Figures,
@@ -51,7 +53,7 @@ pub(crate) struct Sweep {
     pub(crate) steps: Vec<Step>,
 }
 
-/// `tinykv bench regions`.
+/// Runs `tinykv bench regions`.
 pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
     args.load.check()?;
     let target = unless_signalled(open_cluster(&args.load, endpoints)).await?;
@@ -74,13 +76,14 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
     print(&Sweep { setting, steps }, json)
 }
 
-/// Writes that go round over `regions` regions of equal size, however many there are: the same ones each time.
+/// Returns a generator of writes that cycle over `regions` equal key ranges. The sequence does not
+/// depend on the actual number of regions, so every step writes the same keys.
 pub(crate) fn writes(target: &dyn Target, load: &LoadArgs, regions: u64) -> Generator {
     let choice = Choice::round_robin(load.keys, regions);
     Generator::new(Workload::RawPut, target.dataset(), choice, 0, 0, load.seed)
 }
 
-/// A cluster whose keys are in about `regions` regions.
+/// Opens the cluster and splits the dataset's key range into about `regions` regions.
 pub(crate) async fn open_split(
     load: &LoadArgs,
     endpoints: &[String],
@@ -107,7 +110,7 @@ impl fmt::Display for Sweep {
             value.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.2}"))
         };
         writeln!(f, "{}", self.setting)?;
-        write!(f, "  regions      ops/s   ratio    cpu/op   ratio    p50 us    p99 us  errors")?;
+        write!(f, "  regions      ops/s   ratio CPU us/op   ratio    p50 us    p99 us  errors")?;
         for Step { regions, ratio, cpu_ratio, figures } in &self.steps {
             write!(
                 f,

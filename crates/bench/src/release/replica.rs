@@ -1,4 +1,4 @@
-//! How fast a region comes to a store that has none of it, and what writers notice meanwhile.
+//! Measures how fast a region is replicated to a new store, and write latency during the transfer.
 
 use std::{fmt, time::Duration};
 
@@ -22,10 +22,10 @@ use crate::{
     },
 };
 
-/// How long a replica may take.
+/// How long to wait for the new replica to become a voter.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// How often it is looked at.
+/// The poll interval while waiting for the new replica.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Arguments of `bench replica`.
@@ -40,25 +40,27 @@ pub(crate) struct ReplicaArgs {
 pub(crate) struct ReplicaReport {
     #[serde(flatten)]
     pub(crate) disturbance: Disturbance,
-    /// Keys and values of the region.
+    /// The total size of the region's keys and values.
     pub(crate) bytes: u64,
-    /// From the order to the vote of the new replica.
+    /// The time from submitting the operator until the new replica is a caught-up voter.
     pub(crate) replica_seconds: f64,
-    /// The region's bytes by that time, in millions.
+    /// The transfer throughput in MB/s (10^6 bytes per second).
     pub(crate) mb_per_s: f64,
 }
 
-/// `tinykv bench replica`.
+/// Runs `tinykv bench replica`.
 pub(crate) async fn run(args: ReplicaArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
     let target = open_loaded(&args.load, endpoints).await?;
     let pd = Pd::new(&endpoints[0], &args.load.security);
     print(&measure_replica(&target, &pd, &args.load).await?, json)
 }
 
-/// Moves a replica of the region that has all keys to a store that has none, during the second window.
+/// Measures writes in a baseline window, and then while one replica of the dataset's region moves
+/// to another store.
 ///
 /// # Errors
-/// The keys are in several regions; every store has a replica; the scheduler refuses.
+/// Returns `Usage` if the dataset spans several regions or every store already has a replica.
+/// Returns `Scheduler` if the scheduler rejects the operator.
 pub(crate) async fn measure_replica(
     target: &TikvTarget,
     pd: &Pd,
@@ -68,7 +70,7 @@ pub(crate) async fn measure_replica(
     let count = target.routes().count();
     if count != 1 {
         let message = format!(
-            "the keys are in {count} regions: raise coprocessor.region-max-size and region-max-keys of the stores"
+            "the keys must be in one region, but span {count}; raise coprocessor.region-max-size and coprocessor.region-max-keys on the stores"
         );
         return Err(Error::Usage(message));
     }
@@ -85,7 +87,8 @@ pub(crate) async fn measure_replica(
     Ok(ReplicaReport { disturbance, bytes, replica_seconds, mb_per_s })
 }
 
-/// Moves a follower's replica; returns how long it took until the new one votes.
+/// Moves a follower to a store without a replica of the region. Returns the time until the new peer
+/// is a caught-up voter.
 async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
     let before = pd.region(region).await?;
     let leader = before.leader.unwrap_or_default();
@@ -93,7 +96,7 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
     let has_none = |store: &u64| before.peers.iter().all(|peer| peer.store_id != *store);
     let to = pd.stores().await?.into_iter().find(has_none);
     let (Some(from), Some(to)) = (from, to) else {
-        let message = "a replica needs somewhere to go: a store more than replicas";
+        let message = "cannot move a replica: the region needs a follower, and the cluster needs more stores than replicas";
         return Err(Error::Usage(message.to_owned()));
     };
     let began = clock::now();

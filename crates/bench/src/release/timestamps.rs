@@ -1,5 +1,6 @@
-//! How many timestamps a second the scheduler gives: to clients that have a stream each, to as many who share one, as the
-//! transactions of one program do, and in messages of their own.
+//! Measures the scheduler's timestamp (TSO) throughput and latency in three configurations: one
+//! stream per client, one stream shared by all clients (as the transactions of one process would
+//! share it), and one timestamp per message without batching.
 
 use std::{
     cell::RefCell,
@@ -29,34 +30,34 @@ use crate::{
     },
 };
 
-/// Streams on which each timestamp has a message of its own, and messages that are under way on each of them.
+/// The number of streams in the unbatched step, and the number of messages in flight on each.
 pub(crate) const STREAMS: usize = 4;
 pub(crate) const UNDER_WAY: usize = 16;
 
-/// How long a connection may take.
+/// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `bench timestamps`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TimestampsArgs {
-    /// Numbers of clients, one after the other.
+    /// Comma-separated client counts to measure, in order.
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "64,256", value_parser = parse_count)]
     pub(crate) clients: Vec<usize>,
-    /// How long to measure each.
+    /// Duration of each measurement, in seconds.
     #[arg(long, default_value = "3", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
-    /// How the cluster is spoken with.
+    /// The TLS configuration for connections to the cluster.
     #[arg(skip)]
     pub(crate) security: client::Security,
 }
 
-/// What so many clients got, each one timestamp after the other.
+/// The results for one configuration. Each client has one timestamp request in flight at a time.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Step {
     pub(crate) clients: usize,
-    /// Streams on which they ask.
+    /// The number of TSO streams that the clients share.
     pub(crate) streams: usize,
-    /// Whether what comes together on a stream is asked for in one message.
+    /// Whether concurrent requests on a stream are batched into one message.
     pub(crate) together: bool,
     pub(crate) per_second: f64,
     pub(crate) p50_us: u64,
@@ -70,7 +71,7 @@ pub(crate) struct TimestampsReport {
     pub(crate) steps: Vec<Step>,
 }
 
-/// `tinykv bench timestamps`.
+/// Runs `tinykv bench timestamps`.
 pub(crate) async fn run(
     args: TimestampsArgs,
     endpoints: &[String],
@@ -79,10 +80,11 @@ pub(crate) async fn run(
     print(&unless_signalled(measure(&args, endpoints)).await?, json)
 }
 
-/// Measures with each number of clients, on as many streams and on one, and with a message for each timestamp.
+/// Measures each client count with one stream per client and with one shared stream, and then
+/// measures without batching.
 ///
 /// # Errors
-/// The scheduler does not answer.
+/// Returns an error if the scheduler is unreachable or a timestamp request fails.
 pub(crate) async fn measure(
     args: &TimestampsArgs,
     endpoints: &[String],
@@ -108,7 +110,7 @@ async fn step(
     for _ in 0..streams {
         let options = client::Options::default();
         let client = Client::with_security(endpoints, options, args.security.clone()).await?;
-        // Opens the stream.
+        // Fetch one timestamp to open the stream before measuring.
         client.timestamp().await?;
         connected.push(client);
     }
@@ -120,7 +122,7 @@ async fn step(
     Ok(Step::new((clients, streams, true), clock::now() - began, &latencies.into_inner()))
 }
 
-/// Has messages under way all the time, each for one timestamp.
+/// Measures with one timestamp per message, keeping a fixed number of messages in flight.
 async fn one_by_one(args: &TimestampsArgs, endpoints: &[String]) -> Result<Step, Error> {
     let options = client::Options::default();
     let client = Client::with_security(endpoints, options, args.security.clone()).await?;
@@ -142,14 +144,14 @@ async fn one_by_one(args: &TimestampsArgs, endpoints: &[String]) -> Result<Step,
     Ok(Step::new(asked, clock::now() - began, &latencies.into_inner()))
 }
 
-/// The messages of one stream.
+/// Sends unbatched requests on one TSO stream until `end`, recording their latencies.
 async fn exchange(
     way: &Way,
     request: &TsoRequest,
     end: Instant,
     latencies: &RefCell<Histogram<u64>>,
 ) -> Result<(), Error> {
-    let failed = |error: &dyn fmt::Display| Error::Load(format!("timestamps: {error}"));
+    let failed = |error: &dyn fmt::Display| Error::Load(format!("timestamp request failed: {error}"));
     let channel = way.connect().await.map_err(|error| failed(&error))?;
     let (ask, asked) = mpsc::channel(UNDER_WAY);
     let mut sent = VecDeque::new();
@@ -161,7 +163,7 @@ async fn exchange(
     let mut answers = answers.map_err(|status| failed(&status))?.into_inner();
     while let Some(began) = sent.pop_front() {
         let answer = answers.message().await.map_err(|status| failed(&status))?;
-        let answer = answer.ok_or_else(|| failed(&"the stream has ended"))?;
+        let answer = answer.ok_or_else(|| failed(&"scheduler closed the stream"))?;
         if let Some(error) = answer.header.and_then(|header| header.error) {
             return Err(failed(&error.message));
         }
@@ -192,7 +194,7 @@ impl Step {
     }
 }
 
-/// One timestamp after the other.
+/// Fetches timestamps one at a time until `end`, recording their latencies.
 async fn ask(
     client: &Client,
     end: Instant,
@@ -210,13 +212,13 @@ async fn ask(
 
 impl fmt::Display for TimestampsReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "timestamps, {:.1} s each\n  clients  streams  per second", self.seconds)?;
+        write!(f, "timestamp throughput and latency, {:.1} s per step\n  clients  streams  per second", self.seconds)?;
         write!(f, "       p50       p99")?;
         for Step { clients, streams, together, per_second, p50_us, p99_us } in &self.steps {
             let (p50, p99) = (Micros(*p50_us).to_string(), Micros(*p99_us).to_string());
             write!(f, "\n  {clients:>7}  {streams:>7}  {per_second:>10.0} {p50:>9} {p99:>9}")?;
             if !together {
-                f.write_str("  one by one")?;
+                f.write_str("  unbatched")?;
             }
         }
         Ok(())

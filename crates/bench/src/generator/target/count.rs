@@ -1,4 +1,5 @@
-//! An aggregate over all rows of the data set, as SQL layers have stores compute it: each region counts its own.
+//! Runs a full-table `COUNT` through the coprocessor, one region at a time, as a SQL layer would
+//! push it down.
 
 use std::rc::Rc;
 
@@ -12,10 +13,11 @@ use super::{
 };
 use crate::{error::OpError, generator::sql};
 
-/// Counts some of the rows, of which every one has to be looked at. Returns how many they are.
+/// Counts the rows that match the filter in `sql::count_plan`, which requires scanning the whole
+/// table.
 ///
 /// # Errors
-/// A store refuses, or does not answer.
+/// Returns an error if a store rejects a request or does not respond.
 pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
     let (routes, dataset) = (target.routes(), target.dataset());
     let (mut start, mut counted) = (dataset.key(0), 0);

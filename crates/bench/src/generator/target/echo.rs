@@ -1,4 +1,5 @@
-//! The bare echo server as target: a child process of this executable, reached exactly as a store is.
+//! The echo server as a target. It runs as a child process of this binary and is accessed exactly
+//! like a store.
 
 use std::{
     io::{BufRead, BufReader},
@@ -12,20 +13,20 @@ use crate::{error::Error, generator::keys::Dataset};
 
 const PROGRAM: &str = "the echo server";
 
-/// An echo server that ends with its owner.
+/// An echo server process that is killed on drop.
 #[derive(Debug)]
 struct EchoProcess(Child);
 
 impl Drop for EchoProcess {
     fn drop(&mut self) {
-        // It may be gone already; then there is nothing to do.
+        // Ignore errors, since the process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Starts an echo server with so many worker threads (`None`: one per processor) and opens it for raw requests, or for
-/// `reads`.
+/// Starts an echo server with `workers` threads (one per CPU if `None`) and opens it as a target.
+/// Gets are snapshot reads if `reads` is given, and raw reads otherwise.
 pub(crate) fn open(
     dataset: Dataset,
     connections: usize,
@@ -46,20 +47,21 @@ pub(crate) fn open(
         command.args(["--workers", &workers.to_string()]);
     }
     let mut process = EchoProcess(command.spawn().map_err(|error| failed(error.to_string()))?);
-    let stdout = process.0.stdout.take().expect("stdout is piped");
+    let stdout = process.0.stdout.take().expect("child stdout should be piped");
     let mut address = String::new();
-    // It prints its address at once, or ends, which ends the pipe.
+    // This does not block for long: the server either prints its address at once or exits and
+    // closes the pipe.
     BufReader::new(stdout).read_line(&mut address).map_err(|error| failed(error.to_string()))?;
     let address = address.trim().to_owned();
     if address.is_empty() {
-        return Err(failed("it ended without printing its address".to_owned()));
+        return Err(failed("process exited without printing its address".to_owned()));
     }
     let servers = Servers { pids: vec![process.0.id()], ..Servers::default() };
     let target = target(address, servers, dataset, connections, batch, reads)?;
     Ok(target.owning(Box::new(process)))
 }
 
-/// An echo server that listens at `address`.
+/// Returns a target for an echo server that is already listening on `address`.
 pub(crate) fn target(
     address: String,
     servers: Servers,

@@ -1,12 +1,14 @@
-//! etcd as target: members that the benchmark starts itself, with etcd's own defaults (every put is synced), on
-//! loopback and in temporary folders.
+//! etcd as a target. The benchmark starts the members itself, on loopback and in temporary
+//! directories, with etcd's default settings (every put is fsynced).
 //!
-//! Gets are `Range` calls, linearizable unless stale ones are asked for, puts are `Put` calls, both to the leader, which
-//! is etcd's best case. The members and their folders go away with the target.
+//! Gets use `Range` and are linearizable unless stale reads are requested. Puts use `Put`. Both are
+//! sent to the leader, which is the best case for etcd. Dropping the target stops the members and
+//! deletes their directories.
 //!
-//! A transaction is a `Txn` that writes if nobody has written its keys since it began, and begins anew otherwise: the same
-//! promise as ours. If it reads nothing, it begins at the last revision that this client has heard of, which costs no
-//! request: again etcd's best case.
+//! A transaction is a `Txn` that commits only if none of its written keys has changed since it
+//! began, and is retried otherwise. This is the same guarantee that tinykv gives. A write-only
+//! transaction begins at the latest revision this client has seen, which saves a round trip and is
+//! again the best case for etcd.
 
 use std::{
     cell::Cell,
@@ -49,25 +51,25 @@ use crate::{
 
 const PROGRAM: &str = "etcd";
 
-/// How long the members get to elect a leader.
+/// How long to wait for the members to elect a leader.
 const READY_SECONDS: u64 = 20;
 
-/// How often they are asked meanwhile.
+/// The poll interval while waiting for a leader.
 const READY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Operations of one transaction: etcd's default limit.
+/// The maximum number of operations per transaction, which is etcd's default limit.
 const TXN_OPS_MAX: usize = 128;
 
-/// What a get may show.
+/// The consistency level of gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reads {
-    /// Everything that was acknowledged before: the leader asks the others first.
+    /// Reads see all acknowledged writes. The leader first confirms its leadership with a quorum.
     Linearizable,
-    /// What the asked member has ("serializable" in etcd's words).
+    /// Reads are served from the member's local state. etcd calls this "serializable".
     Stale,
 }
 
-/// A cluster of etcd.
+/// A temporary etcd cluster used as a target.
 pub(crate) struct EtcdTarget {
     dataset: Rc<Dataset>,
     servers: Servers,
@@ -76,8 +78,8 @@ pub(crate) struct EtcdTarget {
 }
 
 impl EtcdTarget {
-    /// Starts `members` members with data below `data_dir` (the system's temporary folder by default) and waits for
-    /// their leader.
+    /// Starts a cluster of `members` members and waits for it to elect a leader. Data is stored
+    /// under `data_dir`, or the system's temporary directory by default.
     pub(crate) async fn open(
         members: usize,
         data_dir: Option<&Path>,
@@ -136,16 +138,16 @@ impl Target for EtcdTarget {
     }
 }
 
-/// What all connections have heard.
+/// State shared by all connections to the cluster.
 #[derive(Debug, Default)]
 struct Heard {
-    /// The newest revision.
+    /// The latest revision seen in a `Txn` response.
     revision: Cell<i64>,
-    /// Transactions that began anew.
+    /// The number of transaction retries due to conflicts.
     conflicts: Cell<u64>,
 }
 
-/// One connection to the leader.
+/// A connection to the etcd leader.
 #[derive(Clone)]
 pub(crate) struct EtcdConnection {
     client: UnaryClient,
@@ -172,7 +174,7 @@ impl EtcdConnection {
         Ok(())
     }
 
-    /// Checks the value of `key`.
+    /// Verifies the value of `key` in a range response.
     fn verify(&self, key: &Bytes, response: &RangeResponse) -> Result<(), OpError> {
         match response.kvs.first() {
             Some(pair) => self.dataset.verify(key, &pair.value),
@@ -180,7 +182,7 @@ impl EtcdConnection {
         }
     }
 
-    /// Does what `request` says, and hears of a new revision.
+    /// Sends a `Txn` request and records the revision in its response.
     async fn txn(&mut self, request: TxnRequest) -> Result<TxnResponse, OpError> {
         let response: TxnResponse =
             wire::unary(&mut self.client, "/etcdserverpb.KV/Txn", proto::frame(&request)).await?;
@@ -189,7 +191,7 @@ impl EtcdConnection {
         Ok(response)
     }
 
-    /// Runs a transaction once; false if somebody else was first.
+    /// Attempts a transaction once. Returns false if it conflicted with another write.
     async fn read_and_write(&mut self, Txn { reads, writes }: &Txn) -> Result<bool, OpError> {
         let mut begin = self.heard.revision.get();
         if !reads.is_empty() {
@@ -202,7 +204,7 @@ impl EtcdConnection {
                     Some(response_op::Response::ResponseRange(found)) => self.verify(key, found)?,
                     _ => {
                         return Err(OpError::Refused(
-                            "the answer is to another request".to_owned(),
+                            "response type does not match the request".to_owned(),
                         ));
                     }
                 }
@@ -265,7 +267,7 @@ impl Connection for EtcdConnection {
                 Ok(())
             }
             Op::Transfer(_) | Op::Increment => {
-                Err(OpError::Refused("etcd is no bank here".to_owned()))
+                Err(OpError::Refused("transfers and increments are not implemented for etcd".to_owned()))
             }
         }
     }
@@ -278,7 +280,8 @@ impl Connection for EtcdConnection {
     }
 }
 
-/// The processes of a cluster and their folder. Dropping it ends and removes them.
+/// The processes and data directory of an etcd cluster. Dropping it kills the processes and deletes
+/// the directory.
 struct Members {
     folder: PathBuf,
     members: Vec<Member>,
@@ -286,7 +289,7 @@ struct Members {
 
 struct Member {
     process: Child,
-    /// Where clients connect (host:port).
+    /// The client address (host:port).
     address: String,
     log: PathBuf,
 }
@@ -297,12 +300,12 @@ impl Members {
         let folder = parent.join(format!("tinykv-bench-etcd-{}", std::process::id()));
         let file = |source| Error::File { path: folder.clone(), source };
         fs::create_dir_all(&folder).map_err(file)?;
-        // From here on the folder is removed whatever happens.
+        // From here on, dropping `members` cleans up the directory on any error.
         let mut members = Members { folder, members: Vec::new() };
         warn_if_in_memory(&members.folder);
 
         let ports =
-            free_ports(count * 2).map_err(|source| Error::Machine { what: "ports", source })?;
+            free_ports(count * 2).map_err(|source| Error::Machine { what: "allocate ports", source })?;
         let (client_ports, peer_ports) = ports.split_at(count);
         let cluster: Vec<String> = peer_ports
             .iter()
@@ -322,7 +325,7 @@ impl Members {
         Ok(members)
     }
 
-    /// Waits until all members agree on a leader; returns its address.
+    /// Waits until every member knows a leader, and returns the leader's address.
     async fn leader(&mut self) -> Result<String, Error> {
         let deadline = clock::now() + Duration::from_secs(READY_SECONDS);
         loop {
@@ -330,7 +333,7 @@ impl Members {
             let mut ready = 0;
             for member in &mut self.members {
                 if let Ok(Some(status)) = member.process.try_wait() {
-                    let reason = format!("it ended with {status}: {}", last_line(&member.log));
+                    let reason = format!("process exited with {status}: {}", last_line(&member.log));
                     return Err(Error::Program { program: PROGRAM, reason });
                 }
                 let mut client = MaintenanceClient::new(routes::channel(
@@ -383,7 +386,8 @@ impl Member {
         let client_url = format!("http://127.0.0.1:{client_port}");
         let peer_url = format!("http://127.0.0.1:{peer_port}");
         let mut command = Command::new(PROGRAM);
-        // Variables of the caller's own etcd would change what is measured.
+        // Remove the user's ETCD_* environment variables, which would override etcd's defaults and
+        // skew the results.
         let foreign: Vec<OsString> = std::env::vars_os()
             .map(|(name, _)| name)
             .filter(|name| name.to_string_lossy().starts_with("ETCD_"))
@@ -404,7 +408,7 @@ impl Member {
             .stderr(errors);
         let process = command.spawn().map_err(|error| Error::Program {
             program: PROGRAM,
-            reason: format!("{error} (it must be in PATH; Debian's package is etcd-server)"),
+            reason: format!("{error} (etcd must be in PATH; on Debian, install the etcd-server package)"),
         })?;
         Ok(Member { process, address: format!("127.0.0.1:{client_port}"), log })
     }
@@ -413,7 +417,7 @@ impl Member {
 impl Drop for Members {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // It may be gone already; then there is nothing to do.
+            // Ignore errors, since the process may already have exited.
             let _ = member.process.kill();
             let _ = member.process.wait();
         }

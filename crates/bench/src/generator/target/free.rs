@@ -1,4 +1,4 @@
-//! Requests of any kind, sent as they are: for loads that are not made of gets and puts.
+//! Sends arbitrary TiKV requests unmodified, for benchmarks that need more than gets and puts.
 
 use std::{
     rc::Rc,
@@ -12,20 +12,21 @@ use proto::{errorpb, kvrpcpb};
 use super::routes::{Routes, recover};
 use crate::{error::OpError, generator::clock};
 
-/// Letters of a refusal that are worth reading.
+/// The maximum number of characters of a server error to include in a message.
 const REFUSAL_LETTERS: usize = 200;
 
-/// What all answers of stores begin with, as far as it matters here. Reading the rest would cost more than the request.
+/// The leading error fields that the store responses used here have in common. Decoding a full
+/// response would cost more than the request itself.
 #[derive(Clone, PartialEq, Message)]
 struct Head {
     #[prost(message, optional, tag = "1")]
     region_error: Option<errorpb::Error>,
-    /// Of answers to writes: why they were refused.
+    /// In responses to writes, the error that caused the rejection.
     #[prost(bytes = "bytes", tag = "2")]
     refusal: Bytes,
 }
 
-/// The same of the coprocessor's.
+/// The error fields of a coprocessor response.
 #[derive(Clone, PartialEq, Message)]
 struct HeadOfRows {
     #[prost(message, optional, tag = "2")]
@@ -34,26 +35,26 @@ struct HeadOfRows {
     refusal: String,
 }
 
-/// How an answer is known to be one.
+/// The condition under which a response counts as successful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// It refuses nothing.
+    /// The response contains no error.
     Done,
-    /// It has so many bytes at least.
+    /// The encoded response is at least this many bytes long.
     Found(usize),
-    /// The same of the coprocessor's rows.
+    /// The encoded coprocessor response is at least this many bytes long.
     Rows(usize),
 }
 
-/// A method and the answer that it has to give.
+/// A gRPC method and the response expected from it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Question {
-    /// `/package.Service/Method`.
+    /// The method path, as `/package.Service/Method`.
     pub(crate) path: &'static str,
     pub(crate) expected: Expected,
 }
 
-/// One of the connections to each store.
+/// Sends arbitrary requests, using the same connection index on every store.
 #[derive(Clone, Debug)]
 pub(crate) struct FreeConnection {
     routes: Rc<Routes>,
@@ -61,16 +62,17 @@ pub(crate) struct FreeConnection {
 }
 
 impl FreeConnection {
-    /// Connection number `index` of `routes`.
+    /// Creates a handle that uses connection `index` to each store in `routes`.
     pub(crate) fn new(routes: Rc<Routes>, index: usize) -> FreeConnection {
         FreeConnection { routes, index }
     }
 
-    /// Sends the request that `make` makes for the region of `key`, and again while the region is elsewhere. Returns how long the
-    /// answer took that came in the end.
+    /// Sends the request built by `make` to the region containing `key`, retrying on region errors.
+    /// Returns the latency of the last attempt.
     ///
     /// # Errors
-    /// There is none, or it is a refusal.
+    /// Returns an error if the RPC fails, the store rejects the request, or the retries are
+    /// exhausted.
     pub(crate) async fn ask<Q: Message>(
         &self,
         question: Question,
@@ -100,7 +102,8 @@ impl FreeConnection {
 }
 
 impl Expected {
-    /// What the answer says of the region, if it says no because of that.
+    /// Checks a response. Returns the region error if it has one, `None` on success, and an error
+    /// otherwise.
     fn judge(self, answer: &Bytes) -> Result<Option<errorpb::Error>, OpError> {
         let unreadable = |error: prost::DecodeError| OpError::Refused(error.to_string());
         let (region_error, refusal) = match self {
@@ -124,7 +127,7 @@ impl Expected {
                 let words = String::from_utf8_lossy(&refusal);
                 let readable = words.chars().filter(|letter| !letter.is_control());
                 let words: String = readable.take(REFUSAL_LETTERS).collect();
-                Err(OpError::Refused(format!("{} bytes: {words}", answer.len())))
+                Err(OpError::Refused(format!("unexpected response of {} bytes: {words}", answer.len())))
             }
         }
     }
@@ -145,7 +148,7 @@ mod tests {
         let refused =
             encoded(kvrpcpb::RawGetResponse { error: "disk full".into(), ..Default::default() });
         let Err(OpError::Refused(words)) = Expected::Done.judge(&refused) else {
-            panic!("it says no")
+            panic!("response with an error should be rejected")
         };
         assert!(words.contains("disk full"), "{words}");
         let moved =
@@ -161,6 +164,6 @@ mod tests {
         let refused =
             proto::coprocessor::Response { other_error: "no plan".into(), ..Default::default() };
         let judged = Expected::Rows(50).judge(&refused.encode_to_vec().into());
-        assert_eq!(judged, Err(OpError::Refused("9 bytes: no plan".into())));
+        assert_eq!(judged, Err(OpError::Refused("unexpected response of 9 bytes: no plan".into())));
     }
 }

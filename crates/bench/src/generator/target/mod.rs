@@ -1,11 +1,13 @@
-//! What load is put on: the traits that loops and reports know, and the ways to open one of the targets.
+//! Benchmark targets: the traits that the load loops and reports use, and their implementations.
 //!
-//! A target offers connections of one of two kinds. A [`Connection`] carries one request at a time per clone of it
-//! (unary gRPC). A [`BatchConnection`] carries messages of many requests whose answers come in any order. Loops are
-//! generic over both, so a request costs no virtual call; whole runs go through the object-safe [`Target`].
-//! Transactions are requests of the first kind to the loops, however many requests they take.
+//! A target provides one of two kinds of connection. Each clone of a [`Connection`] carries one
+//! request at a time (unary gRPC). A [`BatchConnection`] carries messages of many requests, whose
+//! responses may arrive in any order. The load loops are generic over both, so there is no virtual
+//! call per request. Run-level code uses the object-safe [`Target`] trait. The loops treat a
+//! transaction as one request on a [`Connection`], however many RPCs it takes.
 //!
-//! Invariant: a request is `Ok` only if the answer says so and, for reads, if the value fits its key.
+//! Invariant: a request is `Ok` only if the response reports success and, for reads, the value's
+//! checksum matches its key.
 
 pub(crate) mod count;
 pub(crate) mod echo;
@@ -38,57 +40,59 @@ use super::{
 };
 use crate::error::{Error, OpError};
 
-/// A future that stays on its thread.
+/// A boxed future that is not `Send`.
 pub(crate) type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// A connection that carries one request per clone at a time.
+/// A unary connection. Each clone carries one request at a time.
 pub(crate) trait Connection: Clone + 'static {
-    /// Executes one request and checks its answer.
+    /// Executes an operation and verifies the response.
     fn call(&mut self, op: Op) -> impl Future<Output = Result<(), OpError>>;
 
-    /// Writes pairs in ascending order of keys, as many at once as the target takes.
+    /// Writes pairs, which must be sorted by key, in batches as large as the target allows.
     fn put_many(&mut self, pairs: Vec<(Bytes, Bytes)>)
     -> impl Future<Output = Result<(), OpError>>;
 }
 
-/// The end of a request that went out in a batch.
+/// The outcome of a batched request.
 #[derive(Debug)]
 pub(crate) struct Completion {
-    /// The moment that was handed to [`BatchConnection::start`].
+    /// The start time that was passed to [`BatchConnection::start`].
     pub(crate) began: Instant,
-    /// Whether it was a write.
+    /// Whether the request was a write.
     pub(crate) is_put: bool,
-    /// How it ended.
+    /// The result of the request.
     pub(crate) result: Result<(), OpError>,
 }
 
-/// A connection whose messages carry many requests. Clones share it.
+/// A connection that sends many requests per message. Clones share the same connection.
 pub(crate) trait BatchConnection: Clone + 'static {
-    /// Sends the requests as one message (one per store, where they go to several) and empties the list. Latency
-    /// counts from the moment beside each.
+    /// Drains `ops` and sends them in one message per store. Each operation's latency is measured
+    /// from the `Instant` paired with it.
     fn start(&self, ops: &mut Vec<(Op, Instant)>);
 
-    /// Waits until requests have ended and moves all of them to `out`.
+    /// Waits until at least one request has completed, then moves all completions to `out`.
     fn completed(&self, out: &mut Vec<Completion>) -> impl Future<Output = ()>;
 
-    /// Gives up what is in flight; returns when each of those requests began. Their answers are ignored.
+    /// Abandons all in-flight requests and returns their start times. Later responses to them are
+    /// ignored.
     fn abandon(&self) -> Vec<Instant>;
 }
 
-/// What is known of the processes behind a target.
+/// The server processes behind a target, used to measure their resource usage.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Servers {
-    /// Their process ids; empty if they are not known (another machine).
+    /// The servers' process IDs. Empty if they are unknown, for example on a remote cluster.
     pub(crate) pids: Vec<u32>,
-    /// Where they offer metrics (host:port).
+    /// The status addresses (host:port) that serve metrics.
     pub(crate) status: Vec<String>,
-    /// How these are asked.
+    /// The TLS configuration for requests to the status addresses.
     pub(crate) security: Security,
 }
 
 impl Servers {
-    /// Those of `client`'s cluster at these addresses, with their status addresses, unless a person has named processes or where
-    /// metrics are.
+    /// Discovers the servers of `client`'s cluster from `stores`, a list of (service address,
+    /// status address) pairs. If the user gave `pids` or `status`, they are used instead of the
+    /// discovered values.
     pub(crate) fn find(
         client: &Client,
         stores: Vec<(String, String)>,
@@ -101,7 +105,7 @@ impl Servers {
             let pids: Option<Vec<u32>> =
                 stores.iter().map(|(address, _)| process::listener(address)).collect();
             servers.pids = pids.unwrap_or_default();
-            // Stores of one process, or its scheduler, share a pid.
+            // Several stores, or a store and the scheduler, may run in the same process.
             servers.pids.sort_unstable();
             servers.pids.dedup();
         }
@@ -115,34 +119,34 @@ impl Servers {
     }
 }
 
-/// Something that load can be put on. Dropping it stops what it started.
+/// A system under test. Dropping a target stops any processes that it started.
 pub(crate) trait Target {
-    /// The name in reports.
+    /// Returns the target's name for reports.
     fn name(&self) -> &'static str;
 
-    /// The data set as this target holds it.
+    /// Returns the dataset, with keys in the form that this target uses.
     fn dataset(&self) -> Rc<Dataset>;
 
-    /// The processes whose costs are reported.
+    /// Returns the server processes whose resource usage is reported.
     fn servers(&self) -> &Servers;
 
-    /// Requests per message, if they go out in batches.
+    /// Returns the number of requests per message, or `None` for unary requests.
     fn batch(&self) -> Option<usize>;
 
-    /// Writes the keys unless they are there.
+    /// Writes the dataset unless it is already loaded.
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>>;
 
-    /// Starts the load of one window.
+    /// Spawns the load loop for one measurement window.
     fn spawn(&self, plan: &Plan, shared: &Rc<Shared>) -> Vec<JoinHandle<()>>;
 
-    /// How often a transaction has begun anew since this was opened, because another one was first. `None`: there are no
-    /// transactions.
+    /// Returns the number of transaction retries due to conflicts since the target was opened, or
+    /// `None` if the target runs no transactions.
     fn conflicts(&self) -> Option<u64> {
         None
     }
 
-    /// After the last window: waits until what it left behind is done, and looks whether all is there that should be, if
-    /// the data can tell.
+    /// Finishes a run after its last window. Waits for background work to complete, and audits the
+    /// data if the workload supports that.
     fn conclude<'a>(
         &'a self,
         _last: &'a Recording,

@@ -1,4 +1,5 @@
-//! How a cluster is reached by workloads that may run transactions: through our client, which asks it what it holds.
+//! Connects to a cluster with the tinykv client, for workloads that may run transactions. The
+//! client also reports the cluster's API mode and which kind of data it holds.
 
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use crate::{
     generator::{args::LoadArgs, clock, keys::Dataset, txn_args::Api, workload::Workload},
 };
 
-/// How long regions may take to be cut.
+/// How long to wait for region splits to finish.
 const SPLIT_SECONDS: u64 = 30;
 
-/// A cluster as our client sees it.
+/// A connected client and the cluster state that it reported.
 #[derive(Debug)]
 pub(crate) struct Reached {
     client: Client,
@@ -23,16 +24,17 @@ pub(crate) struct Reached {
 }
 
 impl Reached {
-    /// Finds the cluster, for `load` of `workload`.
+    /// Connects to the cluster with client options suited to `workload` and `load`.
     pub(crate) async fn connect(
         endpoints: &[String],
         workload: Workload,
         load: &LoadArgs,
     ) -> Result<Reached, Error> {
         let api_mode = match workload.stored() {
-            // SQL layers know no keyspaces, and a cluster that has them takes their requests too.
+            // SQL layers do not use keyspaces, and an API V2 cluster also accepts their V1
+            // requests.
             Some(_) => Some(ApiMode::V1),
-            // A PD can't say; then it is believed what a person says.
+            // PD does not report the API mode, so trust the --api option if it is not the default.
             None => (load.api != ApiMode::V1).then_some(load.api),
         };
         let options = client::Options {
@@ -47,24 +49,26 @@ impl Reached {
         Ok(Reached { client, state })
     }
 
-    /// The API that `workload` runs over here, if the cluster takes it.
+    /// Returns the API that `workload` will use, or an error if the cluster does not accept that
+    /// API.
     pub(crate) fn api_of(&self, workload: Workload, load: &LoadArgs) -> Result<Api, Error> {
         let api = workload.api().or(load.txns.over).unwrap_or_else(|| self.api());
         self.check(api)?;
         Ok(api)
     }
 
-    /// The client.
+    /// Returns the connected client.
     pub(super) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Its API mode.
+    /// Returns the cluster's API mode.
     pub(crate) fn api_mode(&self) -> ApiMode {
         self.state.api_mode
     }
 
-    /// The API whose data it holds; raw if that is nothing yet, or both.
+    /// Returns the API that matches the cluster's data. Returns raw if the cluster is empty or
+    /// accepts both APIs.
     fn api(&self) -> Api {
         match (self.api_mode(), self.state.key_mode) {
             (ApiMode::V1, Some(KeyMode::Txn)) => Api::Txn,
@@ -72,24 +76,24 @@ impl Reached {
         }
     }
 
-    /// Refuses an API that the cluster does not take, before anything is measured.
+    /// Rejects an API that the cluster does not accept, so that the run fails before measuring.
     fn check(&self, api: Api) -> Result<(), Error> {
         let refused = |code, message: &str| Err(client::Error::refused(code, message).into());
         match (self.api_mode(), self.state.key_mode, api) {
             (ApiMode::V1, Some(KeyMode::Raw), Api::Txn) => {
-                refused(Code::KeyModeConflict, "this cluster holds raw data, and no transactions")
+                refused(Code::KeyModeConflict, "cannot run transactions: the cluster holds raw data")
             }
             (ApiMode::V1, Some(KeyMode::Txn), Api::Raw) => {
-                refused(Code::KeyModeConflict, "this cluster holds data of transactions")
+                refused(Code::KeyModeConflict, "cannot run raw requests: the cluster holds transactional data")
             }
             (ApiMode::V1Ttl, _, Api::Txn) => {
-                refused(Code::ApiVersionMismatch, "a cluster of mode v1ttl has no transactions")
+                refused(Code::ApiVersionMismatch, "cannot run transactions: the cluster's storage.api is v1ttl")
             }
             _ => Ok(()),
         }
     }
 
-    /// The data set of a workload with the keys that requests of transactions have here.
+    /// Builds the dataset for `workload`, with keys in this cluster's transactional key layout.
     pub(super) fn dataset(&self, workload: Workload, load: &LoadArgs) -> Dataset {
         if let Some(stored) = workload.stored() {
             return Dataset::of_table(stored, load.keys, load.value_size);
@@ -98,7 +102,7 @@ impl Reached {
         Dataset::new(&prefix, load.keys, load.value_size)
     }
 
-    /// Has `regions` regions hold as many keys of the data set each.
+    /// Splits the dataset's key range into `regions` regions with equal numbers of keys.
     pub(super) async fn split(&self, dataset: &Dataset, regions: u64) -> Result<(), Error> {
         let layout = self.client.txn_layout();
         let keys: Vec<Bytes> =
@@ -106,7 +110,7 @@ impl Reached {
         let deadline = clock::now() + Duration::from_secs(SPLIT_SECONDS);
         while self.client.split_regions(&keys).await? < 100 {
             if deadline < clock::now() {
-                let reason = format!("not all of {regions} regions were cut");
+                let reason = format!("the split into {regions} regions did not finish");
                 let program = "the cluster";
                 return Err(Error::NotReady { program, seconds: SPLIT_SECONDS, reason });
             }
@@ -114,7 +118,8 @@ impl Reached {
         Ok(())
     }
 
-    /// Its stores and its scheduler, which has a part in every transaction.
+    /// Returns the store and scheduler processes. The scheduler is included because it takes part
+    /// in every transaction.
     pub(super) async fn servers(&self, load: &LoadArgs) -> Result<Servers, Error> {
         let stores = self.client.stores().await?;
         let stores = stores.into_iter().map(|store| (store.address, store.status_address));

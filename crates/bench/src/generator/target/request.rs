@@ -1,4 +1,4 @@
-//! Builds the TiKV request for an operation. Unary and batched connections share it.
+//! Builds the TiKV request for an operation, for both unary and batched connections.
 
 use super::{routes::Route, snapshot::SnapshotReads, wire::Request};
 use crate::{
@@ -9,12 +9,13 @@ use crate::{
     },
 };
 
-/// A transaction came to connections that know single requests only.
+/// Returns the error for an operation, such as a transaction, that cannot be sent as a single
+/// request.
 pub(super) fn no_request() -> OpError {
-    OpError::Refused("this connection has no transactions".to_owned())
+    OpError::Refused("operation is not supported on a single-request connection".to_owned())
 }
 
-/// The request that `op` begins with, if it is for `route`.
+/// Builds the first request of `op`, addressed to the region of `route`.
 pub(super) fn request_of<'a>(
     op: &'a Op,
     route: &'a Route,

@@ -1,15 +1,15 @@
-//! Checks TiKV responses. Unary and batched connections share these checks.
+//! Checks TiKV responses, for both unary and batched connections.
 
 use proto::{errorpb, kvrpcpb};
 
 use crate::{error::OpError, generator::keys::Dataset};
 
-/// What an answer says.
+/// The outcome of checking a response.
 #[derive(Debug)]
 pub(super) enum Answer {
-    /// The request has ended.
+    /// The request has finished with this result.
     Done(Result<(), OpError>),
-    /// It went to the wrong place, or has to wait.
+    /// The request must be retried, with a new route or after a backoff.
     RegionError(Box<errorpb::Error>),
 }
 

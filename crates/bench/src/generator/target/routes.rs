@@ -1,10 +1,12 @@
-//! Which store serves a key, ready to be sent.
+//! A cache that maps keys to the stores that serve them.
 //!
-//! Our client finds the routes, and learns from what stores refuse. A [`Route`] is what it says of a region, in a form
-//! that costs a request no more than a look: the connections to the leader's store, and the context, encoded once. It is
-//! kept until a store refuses it. The echo server has one route for all keys and no client.
+//! The tinykv client locates regions and updates its own cache from region errors. A [`Route`]
+//! stores the result in a form that needs only one lookup per request: the connections to the
+//! leader's store, and the pre-encoded request context. A route is kept until a store rejects it.
+//! The echo server has one fixed route for all keys and no client.
 //!
-//! Invariant: the routes of the table do not overlap; a gap means that somebody has to ask.
+//! Invariant: the routes in the table never overlap. A key that falls into a gap must be looked up
+//! through the client.
 
 use std::{cell::RefCell, collections::HashMap, rc::Rc, time::Duration};
 
@@ -18,20 +20,20 @@ use types::{KeyRange, PeerId, RegionEpoch, RegionId, RequestContext, StoreId, ke
 use super::wire::{UnaryClient, context_field};
 use crate::error::{Error, OpError};
 
-/// How long a connection may take to come up.
+/// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens channels that connect when they are used. All targets get the same settings.
+/// Creates a channel that connects on first use. All targets use the same channel settings.
 pub(super) fn channel(address: &str, security: &Security) -> Result<Channel, Error> {
-    // etcd hangs up on those who only ever ping.
+    // etcd closes connections that send keepalive pings while idle.
     let way = Way::to(address, CONNECT_TIMEOUT, security)?;
     Ok(way.with(|endpoint| endpoint.keep_alive_while_idle(false)).connect_lazy())
 }
 
-/// A store with its connections.
+/// A store and the connections to it.
 #[derive(Debug)]
 pub(crate) struct Store {
-    /// Its id.
+    /// The store ID.
     pub(super) id: StoreId,
     /// One channel per connection.
     channels: Vec<Channel>,
@@ -44,34 +46,34 @@ impl Store {
         Ok(Rc::new(Store { id: target.store, channels }))
     }
 
-    /// A client for streams on connection number `connection`.
+    /// Returns a streaming client for the connection with index `connection`.
     pub(super) fn stream_client(&self, connection: usize) -> Grpc<Channel> {
         Grpc::new(self.channels[connection].clone())
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
     }
 
-    /// A client for unary calls on connection number `connection`.
+    /// Returns a unary client for the connection with index `connection`.
     pub(super) fn unary_client(&self, connection: usize) -> UnaryClient {
         UnaryClient::new(self.channels[connection].clone())
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
     }
 
-    /// The same for answers of any size.
+    /// Like [`Store::unary_client`], but without a limit on the response size.
     pub(super) fn client_of_any_size(&self, connection: usize) -> UnaryClient {
         UnaryClient::new(self.channels[connection].clone()).max_decoding_message_size(usize::MAX)
     }
 }
 
-/// A region, where its leader is, and what requests to it carry.
+/// The route to a region: its key range, its leader's store and its request context.
 #[derive(Debug)]
 pub(crate) struct Route {
-    /// Its keys, as clients send them.
+    /// The region's key range, in request key encoding.
     range: KeyRange,
-    /// What our client calls it.
+    /// The tinykv client's identifier for this route, used to report errors back to it.
     target: Target,
-    /// Goes with every request.
+    /// The context to send with every request.
     pub(crate) context: kvrpcpb::Context,
-    /// The same, encoded as the field of a request.
+    /// `context`, pre-encoded as a protobuf field.
     pub(crate) context_field: Bytes,
     /// The leader's store.
     pub(crate) store: Rc<Store>,
@@ -84,19 +86,19 @@ impl Route {
         Rc::new(Route { range, target, context, context_field, store })
     }
 
-    /// Whether `key` belongs to it.
+    /// Returns true if the region contains `key`.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.range.contains(key)
     }
 
-    /// The end of its keys, or `end` if that comes first.
+    /// Returns the smaller of `end` and the region's end key.
     pub(crate) fn end_before<'a>(&'a self, end: &'a Bytes) -> &'a Bytes {
         let own = &self.range.end;
         if own.is_empty() || end < own { end } else { own }
     }
 }
 
-/// Disjoint routes in ascending order.
+/// Non-overlapping routes, sorted by start key.
 #[derive(Debug, Default)]
 struct RouteTable(Vec<Rc<Route>>);
 
@@ -106,7 +108,7 @@ impl RouteTable {
         self.0[..after].last().filter(|route| route.contains(key))
     }
 
-    /// Adds a route in place of all that it overlaps.
+    /// Inserts a route and removes all routes that overlap it.
     fn insert(&mut self, route: Rc<Route>) {
         let KeyRange { start, end } = &route.range;
         let is_before = |old: &Rc<Route>| !old.range.end.is_empty() && old.range.end <= *start;
@@ -117,21 +119,21 @@ impl RouteTable {
     }
 }
 
-/// The routes of a cluster, shared by all connections to it.
+/// The route cache for a cluster, shared by all connections to it.
 #[derive(Debug)]
 pub(crate) struct Routes {
     layout: KeyLayout,
     connections: usize,
     table: RefCell<RouteTable>,
     stores: RefCell<HashMap<StoreId, Rc<Store>>>,
-    /// `None` for the echo server.
+    /// The client that locates regions, or `None` for the echo server.
     client: Option<Client>,
-    /// One look-up at a time: the others find its result.
+    /// Serializes lookups, so that concurrent requests for the same region reuse the first result.
     looking: Mutex<()>,
 }
 
 impl Routes {
-    /// One store for all keys, without a scheduler.
+    /// Creates a fixed route that sends all keys to `address`, without a scheduler.
     pub(crate) fn fixed(address: String, connections: usize) -> Result<Routes, Error> {
         let store_id = StoreId(1);
         let context = RequestContext {
@@ -149,7 +151,7 @@ impl Routes {
         Ok(routes)
     }
 
-    /// Those that `client` finds, for request keys of `layout`.
+    /// Creates an empty cache that uses `client` to locate request keys in `layout`.
     pub(crate) fn of(client: Client, layout: KeyLayout, connections: usize) -> Routes {
         Routes::new(Some(client), layout, connections)
     }
@@ -159,7 +161,7 @@ impl Routes {
         Routes { layout, connections, table, stores, client, looking }
     }
 
-    /// Looks up every route of the keys from `first` to `last`.
+    /// Looks up and caches the routes for all keys from `first` to `last`, inclusive.
     pub(crate) async fn prefetch(&self, first: &Bytes, last: &Bytes) -> Result<(), Error> {
         let Some(client) = &self.client else { return Ok(()) };
         let mut key = first.clone();
@@ -172,17 +174,17 @@ impl Routes {
         }
     }
 
-    /// How many routes are known.
+    /// Returns the number of cached routes.
     pub(crate) fn count(&self) -> usize {
         self.table.borrow().0.len()
     }
 
-    /// The route of a key, if it is known.
+    /// Returns the cached route for `key`, if any.
     pub(crate) fn find(&self, key: &[u8]) -> Option<Rc<Route>> {
         self.table.borrow().find(key).cloned()
     }
 
-    /// The route of a key: asks for it if it is not known.
+    /// Returns the route for `key`, looking it up on a cache miss.
     pub(crate) async fn of_key(&self, key: &[u8]) -> Result<Rc<Route>, OpError> {
         match self.find(key) {
             Some(route) => Ok(route),
@@ -190,7 +192,8 @@ impl Routes {
         }
     }
 
-    /// A store does not answer: asks for its routes again when they are needed. Does nothing without a client.
+    /// Evicts all routes to an unreachable store, so that they are looked up again on next use.
+    /// Does nothing for fixed routes.
     pub(crate) fn forget(&self, store: StoreId) {
         let Some(client) = &self.client else { return };
         self.table.borrow_mut().0.retain(|route| {
@@ -202,7 +205,7 @@ impl Routes {
         });
     }
 
-    /// Takes in why a store refused a request for `route`; says what to wait for.
+    /// Reports a region error for `route` to the client, and returns the backoff reason.
     pub(crate) fn refused(
         &self,
         route: &Route,
@@ -212,31 +215,32 @@ impl Routes {
         client.refused(&route.target, error).map_err(|error| OpError::Region(error.to_string()))
     }
 
-    /// The route of `key`, other than the one that was refused.
+    /// Returns a fresh route for `key`. Uses the cached route unless it is `rejected`, and
+    /// otherwise asks the client.
     pub(crate) async fn find_other(
         &self,
         key: &[u8],
         refused: Option<&Rc<Route>>,
     ) -> Result<Rc<Route>, OpError> {
         let _looking = self.looking.lock().await;
-        // Somebody else may have asked meanwhile.
+        // Another task may have refreshed the route while this one waited for the lock.
         let known = self.find(key);
         if let Some(route) = known.filter(|route| refused.is_none_or(|old| !Rc::ptr_eq(route, old)))
         {
             return Ok(route);
         }
-        let client = self.client.as_ref().ok_or_else(|| OpError::Region("no route".to_owned()))?;
+        let client = self.client.as_ref().ok_or_else(|| OpError::Region("no route for key".to_owned()))?;
         let found = self.look_up(client, &Bytes::copy_from_slice(key)).await;
         found.map_err(|error| OpError::Region(error.to_string()))
     }
 
-    /// The route of `key` as our client knows it; it is in the table then.
+    /// Locates `key` through the client and caches the route.
     async fn look_up(&self, client: &Client, key: &Bytes) -> Result<Rc<Route>, Error> {
         let found = client.locate(self.layout, key).await?;
         let bound = |bound: &Bytes| {
             self.layout.request_bound(bound).ok_or_else(|| {
                 Error::Usage(format!(
-                    "the bound {} of region {} is no key of this API: is the cluster's storage.api another one?",
+                    "boundary key {} of region {} is invalid in this API mode; check that --api matches the cluster's storage.api",
                     key::display(bound),
                     found.target.context.region_id
                 ))
@@ -258,15 +262,15 @@ impl Routes {
     }
 }
 
-/// How often a request is tried.
+/// The maximum number of attempts per request.
 pub(super) const ATTEMPTS: u32 = 12;
 
-/// Pause before the `attempt`-th repetition: 10 ms, doubled each time, at most half a second.
+/// Returns the backoff before retry number `attempt`: 10 ms × 2^`attempt`, capped at 500 ms.
 pub(super) fn pause(attempt: u32) -> Duration {
     Duration::from_millis(10 << attempt.min(6)).min(Duration::from_millis(500))
 }
 
-/// Does what a region error asks for; returns the route to try next.
+/// Handles a region error, backing off if needed, and returns the route for the next attempt.
 pub(super) async fn recover(
     routes: &Routes,
     key: &[u8],
@@ -278,7 +282,8 @@ pub(super) async fn recover(
         return Err(OpError::Region(error.message));
     }
     let obstacle = routes.refused(&route, error)?;
-    // The first new route is tried at once; if it does not help, the scheduler may need a moment.
+    // Retry a stale route immediately the first time. After that, back off to let the scheduler
+    // catch up.
     if obstacle != Obstacle::Route || 1 < attempt {
         tokio::time::sleep(pause(attempt)).await;
     }
@@ -314,7 +319,7 @@ mod tests {
         let mut table = RouteTable::default();
         table.insert(route("", ""));
         table.insert(route("m", ""));
-        assert_eq!(ranges(&table), [("m", "")], "the old one overlapped");
+        assert_eq!(ranges(&table), [("m", "")], "the overlapping route should be removed");
         table.insert(route("", "g"));
         table.insert(route("g", "m"));
         assert_eq!(ranges(&table), [("", "g"), ("g", "m"), ("m", "")]);

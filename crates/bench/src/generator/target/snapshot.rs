@@ -1,8 +1,8 @@
-//! Reads of one snapshot over the connections that raw requests use: `KvGet`, which `txn-read` measures, and queries of SQL
-//! layers for one row, which `sql-point` and `sql-index` do.
+//! Snapshot reads over the same connections as raw requests: `KvGet` for `txn-read`, and SQL point
+//! queries for `sql-point` and `sql-index`.
 //!
-//! They are as cheap to ask as raw gets. Only what is locked leaves this path: our client finds out what became of the
-//! lock's transaction, and reads the key.
+//! These reads cost the load generator no more than raw gets. Only a read that encounters a lock
+//! leaves this fast path. The tinykv client then resolves the lock and reads the key.
 
 use bytes::Bytes;
 use client::{KeyLayout, Snapshot};
@@ -14,29 +14,30 @@ use crate::{
     generator::{keys::Dataset, workload::Ask},
 };
 
-/// As of when keys are read, and how.
+/// The timestamp and method used for snapshot reads.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotReads {
-    /// Commits up to this one are seen.
+    /// The snapshot timestamp. Reads see all commits at or before it.
     pub(super) version: u64,
     pub(super) ask: Ask,
-    /// Who reads what is locked, and how keys look to him. `None`: nothing is ever locked there.
+    /// The client snapshot used to read locked keys, and the key layout needed to derive user keys
+    /// for it. `None` for the echo server, which has no locks.
     client: Option<(Snapshot, KeyLayout)>,
 }
 
 impl SnapshotReads {
-    /// Reads of `snapshot` with request keys of this layout.
+    /// Creates reads at `snapshot`, for request keys in `layout`.
     pub(super) fn new(snapshot: Snapshot, layout: KeyLayout, ask: Ask) -> SnapshotReads {
         SnapshotReads { version: snapshot.version().0, ask, client: Some((snapshot, layout)) }
     }
 
-    /// Of a server that stores nothing.
+    /// Creates KvGet reads for the echo server, which has no data or locks.
     pub(crate) fn of_nothing() -> SnapshotReads {
         SnapshotReads { version: 1, ask: Ask::Get, client: None }
     }
 }
 
-/// Reads a key that was found locked.
+/// Reads and verifies a locked key through the tinykv client, which resolves the lock.
 pub(super) async fn read_locked(
     reads: Option<&SnapshotReads>,
     dataset: &Dataset,
@@ -51,7 +52,7 @@ pub(super) async fn read_locked(
     }
 }
 
-/// What the answer to a read says.
+/// Checks a `KvGet` response.
 pub(super) fn read_answer(dataset: &Dataset, key: &[u8], response: kvrpcpb::GetResponse) -> Answer {
     if let Some(error) = response.region_error {
         return Answer::RegionError(error);
@@ -64,7 +65,7 @@ pub(super) fn read_answer(dataset: &Dataset, key: &[u8], response: kvrpcpb::GetR
     })
 }
 
-/// What the answer to a query says.
+/// Checks the coprocessor response to a point query.
 pub(super) fn query_answer(
     dataset: &Dataset,
     key: &[u8],
@@ -106,7 +107,7 @@ mod tests {
         assert_eq!(done(judge(0, found)), Err(OpError::Mismatch));
         let missing = kvrpcpb::GetResponse { not_found: true, ..Default::default() };
         assert_eq!(done(judge(1, missing.clone())), Err(OpError::Missing));
-        assert_eq!(done(judge(2, missing)), Ok(()), "its insertion may be under way");
+        assert_eq!(done(judge(2, missing)), Ok(()), "a key beyond the loaded range may be absent");
         let error =
             |error| kvrpcpb::GetResponse { error: Some(Box::new(error)), ..Default::default() };
         let locked = kvrpcpb::KeyError { locked: Some(Box::default()), ..Default::default() };

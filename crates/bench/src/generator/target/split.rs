@@ -1,4 +1,4 @@
-//! Cuts the regions of a cluster at keys of the data set, so that each has about as many of them.
+//! Splits regions at dataset keys, so that each region holds about the same number of keys.
 
 use std::rc::Rc;
 
@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{error::OpError, generator::keys::Dataset};
 
-/// Keys of one request.
+/// The maximum number of split keys per request.
 const KEYS_PER_REQUEST: usize = 1000;
 
-/// Where `regions` regions begin, but the first, so that each has as many keys.
+/// Returns the split keys that divide the dataset into `regions` regions of equal size.
 pub(super) fn split_keys(dataset: &Dataset, regions: u64) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = (1..regions)
         .map(|region| {
@@ -22,13 +22,13 @@ pub(super) fn split_keys(dataset: &Dataset, regions: u64) -> Vec<Bytes> {
             dataset.key(index as u64)
         })
         .collect();
-    // There may be more regions than keys.
+    // Keys repeat if there are more regions than keys.
     keys.dedup();
     keys
 }
 
-/// Cuts regions at `keys`, which ascend. From the right to the left: what is left of a region goes on under the leader
-/// that it has.
+/// Splits regions at `keys`, which must be sorted. Works from right to left, so that the part still
+/// to be split keeps its current leader.
 pub(super) async fn split(routes: &Routes, keys: &[Bytes]) -> Result<(), OpError> {
     for keys in keys.rchunks(KEYS_PER_REQUEST) {
         let mut rest = keys;
@@ -73,6 +73,6 @@ mod tests {
         assert_eq!(split_keys(&dataset, 4), [25, 50, 75].map(|index| dataset.key(index)));
         assert_eq!(split_keys(&dataset, 100).len(), 99);
         let all = split_keys(&dataset, 1000);
-        assert_eq!((all.len(), &all[99]), (100, &dataset.key(99)), "no key comes twice");
+        assert_eq!((all.len(), &all[99]), (100, &dataset.key(99)), "split keys should be distinct");
     }
 }

@@ -1,5 +1,5 @@
-//! The way to a cluster, against one that is made up here: two stores in memory behind a scheduler that knows two
-//! regions. Regions split and change leaders while load runs, and no request may fail for it.
+//! Tests request routing against a fake cluster with two in-memory stores, a scheduler and two
+//! regions. Regions split and change leaders under load, which must not cause any request to fail.
 
 use std::{
     collections::BTreeMap,
@@ -39,21 +39,23 @@ use crate::generator::{
 const CLUSTER_ID: u64 = 7;
 const KEYS: u64 = 2_000;
 
-/// What both stores and the scheduler know. A store that is down answers UNAVAILABLE and ends its streams.
+/// The state shared by the fake stores and scheduler. A store that is down returns UNAVAILABLE and
+/// closes its streams.
 #[derive(Debug, Default)]
 struct State {
-    /// With the store that leads each.
+    /// Each region with the ID of its leader's store.
     regions: Vec<(metapb::Region, u64)>,
-    /// Leaders as the scheduler believes, where it lags behind.
+    /// Stale leaders that the scheduler reports instead of the real ones, as store IDs by region
+    /// ID.
     believed_leaders: BTreeMap<u64, u64>,
     addresses: BTreeMap<u64, String>,
     down: Option<u64>,
     data: BTreeMap<Bytes, Bytes>,
-    /// Requests that were answered with a region error.
+    /// The number of requests rejected with a region error.
     turned_away: u64,
-    /// Every API version that came in.
+    /// The distinct API versions seen in requests.
     api_versions: Vec<i32>,
-    /// Whether region bounds, and keys at the scheduler, are encoded.
+    /// Whether region boundaries and scheduler lookups use memcomparable-encoded keys.
     encoded: bool,
 }
 
@@ -65,7 +67,7 @@ impl Cluster {
         self.0.lock().unwrap()
     }
 
-    /// Two stores, two regions that meet at key number `KEYS / 2`.
+    /// Starts two stores with two regions that meet at `split`.
     async fn start(encoded: bool, split: Bytes) -> Cluster {
         let cluster = Cluster::default();
         cluster.state().encoded = encoded;
@@ -84,11 +86,12 @@ impl Cluster {
     }
 
     fn endpoints(&self) -> Vec<String> {
-        // Nobody listens at the first one.
+        // The first endpoint has no listener, so the client must fall back to the second.
         vec!["127.0.0.1:1".to_owned(), self.state().addresses[&1].clone()]
     }
 
-    /// Splits the first region: its left half stays with a new epoch, the right half is region 30.
+    /// Splits the first region at `at`. The left half keeps its ID with a new epoch, and the right
+    /// half becomes region 30.
     fn split_first(&self, at: &Bytes) {
         let mut state = self.state();
         let (first, leader) = state.regions[0].clone();
@@ -96,14 +99,15 @@ impl Cluster {
         state.regions.insert(1, (region(30, at, &first.end_key, 2), leader));
     }
 
-    /// Store 2 dies and store 1 takes over.
+    /// Takes store 2 down and makes store 1 the leader of all regions.
     fn kill_store_2(&self) {
         let mut state = self.state();
         state.down = Some(2);
         state.regions.iter_mut().for_each(|(_, leader)| *leader = 1);
     }
 
-    /// Store 1 leads every region; the scheduler does not know yet.
+    /// Makes store 1 the leader of all regions, while the scheduler keeps reporting the old
+    /// leaders.
     fn move_leaders_secretly(&self) {
         let mut state = self.state();
         let believed = state.regions.iter().map(|(region, leader)| (region.id, *leader)).collect();
@@ -139,7 +143,8 @@ impl Pd for FakeScheduler {
         &self,
         _: Request<pdpb::GetMembersRequest>,
     ) -> Result<Response<pdpb::GetMembersResponse>, Status> {
-        // Both stores' ports serve the scheduler; the leader is at the second.
+        // Both stores' ports also serve the scheduler API. Advertise store 2's port as the
+        // scheduler leader.
         let leader = pdpb::Member {
             client_urls: vec![format!("http://{}", self.0.state().addresses[&2])],
             ..Default::default()
@@ -207,7 +212,7 @@ impl FakeStore {
         }
     }
 
-    /// Why a request does not belong here.
+    /// Returns a region error if this store cannot serve the request.
     fn turn_away(
         &self,
         context: Option<kvrpcpb::Context>,
@@ -273,12 +278,12 @@ impl FakeStore {
     }
 
     fn answer(&self, request: request::Request) -> response::Response {
-        use request::request::Cmd as Asked;
+        use request::request::Cmd as RequestCmd;
         use response::response::Cmd;
         let cmd = match request.cmd.unwrap() {
-            Asked::RawGet(request) => Cmd::RawGet(self.get(request)),
-            Asked::RawPut(request) => Cmd::RawPut(self.put(request)),
-            Asked::RawScan(request) => Cmd::RawScan(self.scan(request)),
+            RequestCmd::RawGet(request) => Cmd::RawGet(self.get(request)),
+            RequestCmd::RawPut(request) => Cmd::RawPut(self.put(request)),
+            RequestCmd::RawScan(request) => Cmd::RawScan(self.scan(request)),
             other => panic!("unexpected {other:?}"),
         };
         response::Response { cmd: Some(cmd) }
@@ -326,7 +331,7 @@ impl Tikv for FakeStore {
         Ok(Response::new(kvrpcpb::RawBatchPutResponse { region_error, ..Default::default() }))
     }
 
-    /// Answers from the last request of a message to the first, in two messages.
+    /// Responds to each message in reverse order, split across two response messages.
     async fn batch_commands(
         &self,
         request: Request<Streaming<proto::Batch>>,
@@ -369,7 +374,7 @@ fn options(cluster: &Cluster, api: ApiMode, batch: Option<usize>) -> TikvOptions
     }
 }
 
-/// Loads the keys, then runs a mix for 0.3 s, in the midst of which `disturb` happens.
+/// Loads the keys and runs `workload` for 300 ms. Calls `disturb` after the first 100 ms.
 fn run(
     workload: Workload,
     api: ApiMode,
@@ -424,7 +429,7 @@ fn requests_find_their_regions() {
         for workload in [Workload::RawMixed, Workload::RawScan, Workload::YcsbF] {
             let (cluster, dataset, measurement) = run(workload, ApiMode::V1, batch, |_, _| {});
             assert_all_served(&cluster, &dataset, &measurement);
-            assert_eq!(cluster.state().turned_away, 0, "routes were known beforehand");
+            assert_eq!(cluster.state().turned_away, 0, "prefetched routes should avoid region errors");
         }
     }
 }
@@ -437,7 +442,7 @@ fn a_split_costs_no_request() {
                 cluster.split_first(&dataset.key(KEYS / 4));
             });
         assert_all_served(&cluster, &dataset, &measurement);
-        assert!(cluster.state().turned_away > 0, "the old route was refused");
+        assert!(cluster.state().turned_away > 0, "the stale route should have been rejected");
     }
 }
 
@@ -450,7 +455,7 @@ fn the_stores_word_on_the_leader_counts_more_than_the_schedulers() {
             });
         assert_all_served(&cluster, &dataset, &measurement);
         let turned_away = cluster.state().turned_away;
-        assert!((1..=64).contains(&turned_away), "{turned_away}: refused until the hint was taken");
+        assert!((1..=64).contains(&turned_away), "expected region errors only until the leader hint is applied, got {turned_away}");
     }
 }
 
@@ -462,7 +467,8 @@ fn a_store_that_dies_costs_what_was_in_flight_on_it() {
         });
         let recording = &measurement.recording;
         assert_eq!(recording.errors.total(), recording.errors.rpc);
-        // 16 are in flight; a broken stream takes some that were started before it was known to be broken.
+        // There are 16 requests in flight. A broken stream also fails some that were sent before
+        // the break was detected.
         assert!((1..=64).contains(&recording.errors.rpc), "{:?}", recording.errors);
         assert!(recording.ops > 0);
     }
@@ -493,7 +499,7 @@ fn keys_that_are_there_are_not_written_again() {
         open().await.load(1).await.unwrap();
         let first = cluster.state().data.clone();
         open().await.load(2).await.unwrap();
-        assert_eq!(cluster.state().data, first, "another seed would have written other values");
+        assert_eq!(cluster.state().data, first, "loading with a different seed should not rewrite the values");
         cluster.state().data.remove(&dataset.key(KEYS - 1));
         open().await.load(3).await.unwrap();
         assert_ne!(cluster.state().data, first);

@@ -1,8 +1,8 @@
-//! tinykv, or any TiKV, by unary gRPC.
+//! A tinykv or TiKV cluster as a target, accessed with unary gRPC calls.
 //!
-//! A region error is followed as real clients do: ask the scheduler for the route again, or wait, and try again.
-//! The time that takes is part of the request's latency. Only what is still wrong after `ATTEMPTS` tries is a failed
-//! request.
+//! Region errors are handled as in a real client: refresh the route or back off, then retry. The
+//! retry time is included in the request's latency. A region error only fails a request after
+//! `ATTEMPTS` attempts.
 
 use std::rc::Rc;
 
@@ -33,14 +33,14 @@ use crate::{
     },
 };
 
-/// A store as target.
+/// A target that speaks the TiKV protocol: a cluster or the echo server.
 pub(crate) struct TikvTarget {
     name: &'static str,
     dataset: Rc<Dataset>,
     servers: Servers,
     connections: Vec<TikvConnection>,
     batch: Option<Batch>,
-    /// Stops with the target.
+    /// A resource, such as a child process, that is dropped with the target.
     _owned: Option<Box<dyn std::any::Any>>,
 }
 
@@ -49,27 +49,27 @@ struct Batch {
     streams: Vec<BatchStream>,
 }
 
-/// How a cluster is reached.
+/// Options for connecting to a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct TikvOptions {
-    /// Scheduler addresses.
+    /// The scheduler addresses.
     pub(crate) endpoints: Vec<String>,
-    /// How the cluster is spoken with.
+    /// The TLS configuration for connections to the cluster.
     pub(crate) security: Security,
     /// The cluster's API mode.
     pub(crate) api: ApiMode,
-    /// Connections to each store.
+    /// The number of connections to each store.
     pub(crate) connections: usize,
-    /// Requests per message; `None` for unary requests.
+    /// The number of requests per message, or `None` for unary requests.
     pub(crate) batch: Option<usize>,
-    /// The servers' processes, where a person named them.
+    /// Server process IDs given by the user. If empty, they are detected automatically.
     pub(crate) server_pids: Vec<u32>,
-    /// Where metrics are, where a person named it.
+    /// Status addresses given by the user. If empty, they are taken from the scheduler.
     pub(crate) status: Vec<String>,
 }
 
 impl TikvOptions {
-    /// The options that `load` selects for the cluster at `endpoints`.
+    /// Returns the options that `load` selects for the cluster at `endpoints`.
     pub(crate) fn new(endpoints: &[String], load: &LoadArgs) -> TikvOptions {
         TikvOptions {
             endpoints: endpoints.to_vec(),
@@ -84,7 +84,7 @@ impl TikvOptions {
 }
 
 impl TikvTarget {
-    /// Finds the cluster and its stores.
+    /// Connects to the cluster for raw requests.
     pub(crate) async fn open(
         options: TikvOptions,
         dataset: Rc<Dataset>,
@@ -93,7 +93,7 @@ impl TikvTarget {
         TikvTarget::open_with(options, layout, dataset, None).await
     }
 
-    /// The same, to ask for the keys of transactions as `snapshot` has them.
+    /// Connects to the cluster for reads of transactional data at `snapshot`.
     pub(crate) async fn open_snapshot(
         options: TikvOptions,
         dataset: Rc<Dataset>,
@@ -113,7 +113,7 @@ impl TikvTarget {
     ) -> Result<TikvTarget, Error> {
         let known = client::Options { api_mode: Some(options.api), ..client::Options::default() };
         let client = Client::with_security(&options.endpoints, known, options.security).await?;
-        // All of them: those that only follow have their part in a write too.
+        // Measure all stores, because followers also do work for every write.
         let stores = client.stores().await?;
         let stores = stores.into_iter().map(|store| (store.address, store.status_address));
         let servers = Servers::find(&client, stores.collect(), options.server_pids, options.status);
@@ -123,7 +123,8 @@ impl TikvTarget {
         Ok(TikvTarget::new("tinykv", routes, servers, dataset, connections, batch, reads))
     }
 
-    /// A target with these routes. Gets are raw ones, or `reads`.
+    /// Creates a target that uses `routes`. Gets are snapshot reads if `reads` is given, and raw
+    /// reads otherwise.
     pub(super) fn new(
         name: &'static str,
         routes: Routes,
@@ -152,17 +153,18 @@ impl TikvTarget {
         TikvTarget { name, dataset, servers, connections, batch, _owned: None }
     }
 
-    /// The same under another name.
+    /// Sets the name shown in reports.
     pub(crate) fn with_name(self, name: &'static str) -> TikvTarget {
         TikvTarget { name, ..self }
     }
 
-    /// The same; `owned` is dropped with it.
+    /// Attaches `owned` to the target, so that they are dropped together.
     pub(super) fn owning(self, owned: Box<dyn std::any::Any>) -> TikvTarget {
         TikvTarget { _owned: Some(owned), ..self }
     }
 
-    /// Cuts regions so that `regions` of them have about as many keys of the data set each. What is cut stays cut.
+    /// Splits the dataset's key range into `regions` regions with about equal numbers of keys. The
+    /// splits are permanent.
     pub(crate) async fn split(&self, regions: u64) -> Result<(), Error> {
         let routes = self.routes();
         split(routes, &split_keys(&self.dataset, regions))
@@ -171,22 +173,22 @@ impl TikvTarget {
         routes.prefetch(&self.dataset.key(0), &self.dataset.key(self.dataset.count() - 1)).await
     }
 
-    /// A connection for requests that are no load.
+    /// Returns a connection for individual requests outside the measured load.
     pub(crate) fn connection(&self) -> TikvConnection {
         self.connections[0].clone()
     }
 
-    /// Where the keys of the data set are.
+    /// Returns the route cache.
     pub(crate) fn routes(&self) -> &Routes {
         &self.connections[0].routes
     }
 
-    /// As of when keys of transactions are read.
+    /// Returns the snapshot timestamp for transactional reads, or 0 for a raw target.
     pub(crate) fn version(&self) -> u64 {
         self.connections[0].reads.as_ref().map_or(0, |reads| reads.version)
     }
 
-    /// The same target, whose values are checked against another data set. For unary requests only.
+    /// Replaces the dataset that values are verified against. Only affects unary requests.
     #[cfg(test)]
     pub(crate) fn with_dataset(mut self, dataset: Rc<Dataset>) -> TikvTarget {
         self.connections.iter_mut().for_each(|connection| connection.dataset = dataset.clone());
@@ -223,14 +225,15 @@ impl Target for TikvTarget {
     }
 }
 
-/// One of the connections to each store.
+/// Sends unary requests, using the same connection index on every store.
 #[derive(Clone)]
 pub(crate) struct TikvConnection {
     routes: Rc<Routes>,
     dataset: Rc<Dataset>,
     reads: Option<SnapshotReads>,
     index: usize,
-    /// The client of the store that was asked last: cloning one costs an allocation.
+    /// The client for the most recently used store. It is cached because cloning a client
+    /// allocates.
     client: Option<(StoreId, UnaryClient)>,
 }
 
@@ -243,7 +246,7 @@ impl TikvConnection {
         &mut self.client.get_or_insert_with(|| (store.id, store.unary_client(self.index))).1
     }
 
-    /// Sends the request once; of a modification, the read.
+    /// Sends the operation's request once. For a read-modify-write, sends only the read.
     async fn send(&mut self, route: &Route, op: &Op) -> Result<Answer, OpError> {
         let dataset = self.dataset.clone();
         let request = request_of(op, route, &dataset, self.reads.as_ref())?;
@@ -374,7 +377,7 @@ mod tests {
             done(get_answer(&dataset, &dataset.key(1), refused)),
             Err(OpError::Refused("no".into()))
         );
-        // An answer without anything is no value: an empty one has no checksum.
+        // An empty response fails verification, because an empty value has no checksum.
         let empty = kvrpcpb::RawGetResponse::default();
         assert_eq!(done(get_answer(&dataset, &dataset.key(1), empty)), Err(OpError::Mismatch));
     }

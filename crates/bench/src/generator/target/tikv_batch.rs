@@ -1,13 +1,16 @@
-//! tinykv, or any TiKV, by `BatchCommands`: messages of many requests in one stream per connection and store.
+//! Sends requests to a tinykv or TiKV cluster using `BatchCommands`, with one stream per connection
+//! and store.
 //!
-//! Requests in flight lie in slots; a request's id is its slot and how often the slot was used, so that a late or
-//! doubled answer is recognised. One task per stream reads answers, in whatever order and grouping they come, frees
-//! the slots and puts the ends on a list that the loop empties. Nothing is spawned and no channel is made per request.
+//! In-flight requests are kept in slots. A request ID combines the slot index with the slot's use
+//! count, so late or duplicate responses can be detected. One task per stream reads responses in
+//! any order and grouping, frees their slots, and appends the completions to a list that the load
+//! loop drains. No task or channel is created per request.
 //!
-//! When a stream breaks, everything in flight on it has failed, and the stream is opened again. A request with a
-//! region error leaves the fast path: it keeps its slot, and a task of its own finds the new route and sends it again,
-//! alone. So does a read that meets a lock, and a modification sends its write in a message with the others whose reads
-//! were answered by the same one.
+//! When a stream breaks, all of its in-flight requests fail and the stream is reopened. A request
+//! that gets a region error leaves the fast path: it keeps its slot, and a separate task refreshes
+//! the route and resends it in a message by itself. A read that encounters a lock is also handled
+//! by a separate task. The writes of read-modify-write operations are batched together if their
+//! reads completed in the same response message.
 
 use std::{
     cell::RefCell,
@@ -42,14 +45,15 @@ use crate::{
     generator::{keys::Dataset, workload::Op},
 };
 
-/// Pause before a broken stream is opened again.
+/// The delay before reopening a broken stream.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
-/// Messages that wait to be sent on one stream. There are never more than requests in flight, and the loops keep
-/// those far below; beyond it requests fail.
+/// The capacity of a stream's send queue, in messages. Requests fail if it is full. The queue never
+/// holds more messages than there are requests in flight, and the load loops keep that well below
+/// this limit.
 const MESSAGES_WAITING_MAX: usize = 16 << 10;
 
-/// One connection to each store, whose messages carry many requests.
+/// A batched connection, consisting of one `BatchCommands` stream to each store.
 #[derive(Clone)]
 pub(crate) struct BatchStream(Rc<Inner>);
 
@@ -59,15 +63,16 @@ struct Inner {
     reads: Option<SnapshotReads>,
     index: usize,
     slots: RefCell<Slots>,
-    /// By store; absent until the first request to it. Senders of broken streams are closed.
+    /// The send queue of each store's stream, created on the first request to that store. The
+    /// sender of a broken stream is closed.
     senders: RefCell<HashMap<StoreId, mpsc::Sender<BatchMessage>>>,
     done: RefCell<Vec<Completion>>,
     changed: Notify,
 }
 
-/// A request in flight.
+/// A reusable slot for one in-flight request.
 struct Slot {
-    /// How often the slot was used: the upper half of the request's id.
+    /// The number of times the slot has been used. It forms the upper 32 bits of the request ID.
     uses: u32,
     request: Option<InFlight>,
 }
@@ -75,9 +80,9 @@ struct Slot {
 struct InFlight {
     op: Op,
     began: Instant,
-    /// Where it was sent; `None` while that is being found out.
+    /// The route that the request was sent on, or `None` while it is not on any stream.
     route: Option<Rc<Route>>,
-    /// How often it was turned away.
+    /// The number of region errors that the request has received.
     attempt: u32,
 }
 
@@ -91,7 +96,7 @@ impl InFlight {
     }
 }
 
-/// The requests in flight.
+/// The table of in-flight requests.
 #[derive(Default)]
 struct Slots {
     slots: Vec<Slot>,
@@ -99,11 +104,11 @@ struct Slots {
 }
 
 impl Slots {
-    /// Takes a slot; returns the request's id.
+    /// Stores a request in a free slot and returns its request ID.
     fn insert(&mut self, request: InFlight) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot { uses: 0, request: None });
-            u32::try_from(self.slots.len() - 1).expect("fewer requests in flight than 2^32")
+            u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 requests should be in flight")
         });
         let slot = &mut self.slots[index as usize];
         slot.uses = slot.uses.wrapping_add(1);
@@ -111,13 +116,14 @@ impl Slots {
         u64::from(slot.uses) << 32 | u64::from(index)
     }
 
-    /// The request with this id, unless it has ended.
+    /// Returns the request with the given ID, or `None` if it is no longer in flight.
     fn get(&mut self, id: u64) -> Option<&mut InFlight> {
         let slot = self.slots.get_mut((id & u64::from(u32::MAX)) as usize)?;
         slot.request.as_mut().filter(|_| u64::from(slot.uses) == id >> 32)
     }
 
-    /// Frees the slot of this id, unless the request has ended.
+    /// Removes the request with the given ID and frees its slot. Returns `None` if it is no longer
+    /// in flight.
     fn remove(&mut self, id: u64) -> Option<InFlight> {
         self.get(id)?;
         let index = (id & u64::from(u32::MAX)) as u32;
@@ -125,7 +131,7 @@ impl Slots {
         self.slots[index as usize].request.take()
     }
 
-    /// Frees the slots of all requests that `which` picks.
+    /// Removes and returns all requests that match `predicate`.
     fn remove_all(&mut self, which: impl Fn(&InFlight) -> bool) -> Vec<InFlight> {
         let mut removed = Vec::new();
         for (index, slot) in self.slots.iter_mut().enumerate() {
@@ -139,7 +145,7 @@ impl Slots {
 }
 
 impl BatchStream {
-    /// Connection number `index` to each store.
+    /// Creates a batched connection that uses connection `index` to each store.
     pub(super) fn new(
         routes: Rc<Routes>,
         dataset: Rc<Dataset>,
@@ -158,7 +164,7 @@ impl BatchStream {
         }))
     }
 
-    /// Hands a message to the stream of its store.
+    /// Queues a message on the store's stream, opening the stream on first use.
     fn send(&self, store: &Rc<Store>, message: BatchMessage) {
         let mut senders = self.0.senders.borrow_mut();
         let sender = senders.entry(store.id).or_insert_with(|| {
@@ -167,21 +173,21 @@ impl BatchStream {
             sender
         });
         if let Err(error) = sender.try_send(message) {
-            // Broken and not yet open again, or far too much in flight.
+            // The stream is broken and not yet reopened, or its queue is full.
             let message = match error {
                 mpsc::error::TrySendError::Full(message)
                 | mpsc::error::TrySendError::Closed(message) => message,
             };
             for id in message.ids() {
-                self.0.end(*id, Err(OpError::Rpc("the stream to the store is broken".to_owned())));
+                self.0.end(*id, Err(OpError::Rpc("stream to the store is broken or its send queue is full".to_owned())));
             }
             self.0.changed.notify_one();
             self.0.routes.forget(store.id);
         }
     }
 
-    /// Finds the route of a request that has none, after `error` if it was turned away, and sends it in a message of
-    /// its own.
+    /// Spawns a task that looks up a request's route and sends the request in a message by itself.
+    /// `rejection` is the previous route and its region error, if any.
     fn reroute(&self, id: u64, turned_away: Option<(Rc<Route>, errorpb::Error)>) {
         let stream = self.clone();
         spawn_local(async move {
@@ -211,9 +217,9 @@ impl BatchStream {
         });
     }
 
-    /// Sends requests to their stores, in one message each.
+    /// Groups requests by store and sends one message to each store.
     fn dispatch(&self, requests: impl ExactSizeIterator<Item = InFlight>) {
-        // Usually one store, hence one message.
+        // Usually all requests go to the same store.
         let mut messages: Vec<(Rc<Store>, BatchMessage)> = Vec::with_capacity(1);
         let expected = requests.len();
         for request in requests {
@@ -229,7 +235,7 @@ impl BatchStream {
                     None => {
                         let message = BatchMessage::with_capacity(expected);
                         messages.push((route.store.clone(), message));
-                        &mut messages.last_mut().expect("pushed above").1
+                        &mut messages.last_mut().expect("a message was just pushed").1
                     }
                 };
             self.0.push(message, id, &route);
@@ -239,7 +245,7 @@ impl BatchStream {
         }
     }
 
-    /// Reads a key that was found locked.
+    /// Spawns a task that reads a locked key through the tinykv client.
     fn read_locked(&self, id: u64, key: Bytes) {
         let stream = self.clone();
         spawn_local(async move {
@@ -273,7 +279,8 @@ impl BatchConnection for BatchStream {
 }
 
 impl Inner {
-    /// Adds a request, which goes to `route`, to a message. False if it has been given up, or can't be sent at all.
+    /// Adds a request for `route` to `message`. Returns false if the request was abandoned or
+    /// cannot be encoded.
     fn push(&self, message: &mut BatchMessage, id: u64, route: &Rc<Route>) -> bool {
         let mut slots = self.slots.borrow_mut();
         let Some(in_flight) = slots.get(id) else { return false };
@@ -290,13 +297,14 @@ impl Inner {
         true
     }
 
-    /// The request with this id has ended, unless it was given up or answered before.
+    /// Completes the request with the given ID. Does nothing if it was already completed or
+    /// abandoned.
     fn end(&self, id: u64, result: Result<(), OpError>) {
         let request = self.slots.borrow_mut().remove(id);
         self.done.borrow_mut().extend(request.map(|request| request.complete(result)));
     }
 
-    /// Takes in one message of answers.
+    /// Processes one message of responses.
     fn answered(self: &Rc<Inner>, message: BatchCommandsResponse) {
         let mut writes = Vec::new();
         for (id, answer) in message.request_ids.into_iter().zip(message.responses) {
@@ -304,14 +312,15 @@ impl Inner {
             let Some(request) = slots.get(id) else { continue };
             match self.judge(&request.op, answer) {
                 Answer::Done(Ok(())) if let Some(write) = request.op.after_read() => {
-                    // Under an id of its own: the answer to the read may come twice.
+                    // Send the write under a new request ID, so that a duplicate response to the
+                    // read is ignored.
                     let write =
                         |request| InFlight { op: write, route: None, attempt: 0, ..request };
                     writes.extend(slots.remove(id).map(write));
                 }
                 Answer::Done(Err(OpError::Locked)) => {
                     let key = request.op.key().cloned().unwrap_or_default();
-                    // It is with no store now: a stream that breaks is no matter to it.
+                    // The request is no longer on a stream, so a stream failure must not fail it.
                     request.route = None;
                     drop(slots);
                     BatchStream(self.clone()).read_locked(id, key);
@@ -322,7 +331,8 @@ impl Inner {
                 }
                 Answer::RegionError(error) => {
                     request.attempt += 1;
-                    // Without a route it is being sent again already: the answer came twice.
+                    // A request without a route is already being retried, so this response is a
+                    // duplicate.
                     let Some(route) = request.route.take() else { continue };
                     BatchStream(self.clone()).reroute(id, Some((route, *error)));
                 }
@@ -346,11 +356,12 @@ impl Inner {
             }
             (Some(Cmd::RawPut(answer)), Op::Put { .. }) => put_answer(answer),
             (Some(Cmd::RawScan(answer)), Op::Scan { .. }) => scan_answer(&self.dataset, answer),
-            _ => Answer::Done(Err(OpError::Refused("the answer is to another command".to_owned()))),
+            _ => Answer::Done(Err(OpError::Refused("response type does not match the request".to_owned()))),
         }
     }
 
-    /// The stream to a store is broken: everything in flight on it has failed, and its regions may be led by others.
+    /// Handles a broken stream. Fails its in-flight requests and evicts the store's routes, because
+    /// its regions may have new leaders.
     fn broken(&self, store: &Store, reason: &OpError) {
         let requests = self.slots.borrow_mut().remove_all(|request| request.is_on(store));
         let failed = requests.into_iter().map(|request| request.complete(Err(reason.clone())));
@@ -360,7 +371,8 @@ impl Inner {
     }
 }
 
-/// Keeps the stream to one store open and reads its answers, until the connection is dropped.
+/// Reads responses from one store and reopens the stream whenever it breaks, until the connection
+/// is dropped.
 async fn run(
     connection: std::rc::Weak<Inner>,
     store: Rc<Store>,
@@ -368,7 +380,7 @@ async fn run(
 ) {
     loop {
         let reason = match read(&connection, &store, receiver).await {
-            Ok(()) => OpError::Rpc("the store closed the stream".to_owned()),
+            Ok(()) => OpError::Rpc("store closed the stream".to_owned()),
             Err(status) => status.into(),
         };
         let Some(inner) = connection.upgrade() else { return };
@@ -378,13 +390,13 @@ async fn run(
         let Some(inner) = connection.upgrade() else { return };
         let (sender, next) = mpsc::channel(MESSAGES_WAITING_MAX);
         inner.senders.borrow_mut().insert(store.id, sender);
-        // What was handed to the old channel since is lost with it.
+        // Fail any requests that were queued on the old channel in the meantime.
         inner.broken(&store, &reason);
         receiver = next;
     }
 }
 
-/// Opens the stream and reads answers until it ends.
+/// Opens the stream and processes responses until it ends.
 async fn read(
     connection: &std::rc::Weak<Inner>,
     store: &Store,
@@ -423,12 +435,12 @@ mod tests {
         let second = slots.insert(request(&routes));
         assert_ne!(first, second);
         assert!(slots.remove(first).is_some());
-        assert!(slots.remove(first).is_none(), "answered twice");
+        assert!(slots.remove(first).is_none(), "a duplicate response should be ignored");
         let third = slots.insert(request(&routes));
-        assert_eq!(slots.slots.len(), 2, "the slot is used again");
-        assert!(slots.remove(first).is_none(), "an answer to the slot's earlier request");
+        assert_eq!(slots.slots.len(), 2, "the freed slot should be reused");
+        assert!(slots.remove(first).is_none(), "a response to the slot's previous request should be ignored");
         assert!(slots.remove(third).is_some());
-        assert!(slots.remove(u64::MAX).is_none(), "an id that was never given");
+        assert!(slots.remove(u64::MAX).is_none(), "an unknown request ID should be ignored");
         assert_eq!(slots.remove_all(|_| true).len(), 1);
         assert!(slots.remove(second).is_none());
     }

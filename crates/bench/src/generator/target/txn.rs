@@ -1,10 +1,13 @@
-//! tinykv, or any TiKV, by transactions: those of our own client, which knows the protocol.
+//! A tinykv or TiKV cluster as a transactional target. The tinykv client implements the transaction
+//! protocol.
 //!
-//! An operation of the load is a transaction, or a read of a new snapshot. One that loses against another begins anew,
-//! after a pause that doubles, until it is through: its latency is that of all tries, and [`Target::conflicts`] counts
-//! them. Of everything else that goes wrong the client has done what it could; the operation has failed.
+//! Each operation is a transaction or a read from a new snapshot. A transaction that hits a
+//! conflict is retried with exponential backoff until it commits. Its latency includes all
+//! attempts, and [`Target::conflicts`] counts the retries. Any other error fails the operation,
+//! because the client has already done its own retries.
 //!
-//! Keys of the data set are request keys, as for all targets; the client knows them without the prefix of their keyspace.
+//! As for all targets, dataset keys are request keys. The client expects user keys, which omit the
+//! keyspace prefix.
 
 use std::{cell::Cell, collections::BTreeMap, rc::Rc};
 
@@ -31,10 +34,10 @@ use crate::{
     },
 };
 
-/// Rows that are read at once when a bank is audited.
+/// The number of rows per scan when auditing the bank.
 const PAGE: usize = 10_000;
 
-/// A cluster as target of transactions.
+/// A cluster used as a target for transactions.
 pub(crate) struct TxnTarget {
     dataset: Rc<Dataset>,
     servers: Servers,
@@ -44,7 +47,7 @@ pub(crate) struct TxnTarget {
 }
 
 impl TxnTarget {
-    /// For `workload` on `cluster`.
+    /// Opens a transactional target for `workload` on `cluster`.
     pub(crate) async fn open(
         cluster: &Reached,
         workload: Workload,
@@ -71,19 +74,19 @@ impl TxnTarget {
             },
             run,
         };
-        // One is as good as many: the client has connections of its own.
+        // One connection is enough, because the client has its own connection pool.
         let connections = vec![connection];
         let audits = workload == Workload::Tpcb;
         Ok(TxnTarget { dataset, servers, connections, batch: load.batch, audits })
     }
 
-    /// The same with transactions that lock so.
+    /// Sets the locking mode for transactions.
     pub(crate) fn with_locking(mut self, locking: Locking) -> TxnTarget {
         self.connections.iter_mut().for_each(|connection| connection.locking = locking);
         self
     }
 
-    /// What is committed by now.
+    /// Waits for background commits to finish, then returns a snapshot of all committed data.
     pub(crate) async fn snapshot(&self) -> Result<Snapshot, Error> {
         let txns = &self.connection().txns;
         txns.idle().await;
@@ -94,7 +97,7 @@ impl TxnTarget {
         &self.connections[0]
     }
 
-    /// Sets the number of [`Op::Increment`] to zero.
+    /// Resets the counter used by [`Op::Increment`] to zero.
     pub(crate) async fn reset_counter(&self) -> Result<(), Error> {
         let connection = self.connection();
         let mut txn = connection.txns.begin().await?;
@@ -104,7 +107,8 @@ impl TxnTarget {
         Ok(())
     }
 
-    /// The number of [`Op::Increment`] beside what was acknowledged since it was zero.
+    /// Compares the counter used by [`Op::Increment`] with the increments acknowledged since it was
+    /// reset.
     pub(crate) async fn audit_counter(&self, recording: &Recording) -> Result<Audit, Error> {
         let snapshot = self.snapshot().await?;
         let key = self.connection().counter();
@@ -216,23 +220,23 @@ impl Target for TxnTarget {
     }
 }
 
-/// What all callers count together.
+/// Counters shared by all clones of a connection.
 #[derive(Debug, Default)]
 struct Counts {
-    /// Transactions that began anew.
+    /// The number of transaction retries due to conflicts.
     conflicts: Cell<u64>,
-    /// Transfers that were begun: each has a number of its own in the history.
+    /// The number of transfer attempts, used to give each a unique history key.
     transfers: Cell<u64>,
 }
 
 impl Counts {
-    /// Adds one; returns how many there were before.
+    /// Increments `cell` and returns its previous value.
     fn next(cell: &Cell<u64>) -> u64 {
         cell.replace(cell.get() + 1)
     }
 }
 
-/// Runs one transaction at a time per clone.
+/// A transactional connection. Each clone runs one transaction at a time.
 #[derive(Clone)]
 pub(crate) struct TxnConnection {
     txns: TxnClient,
@@ -241,22 +245,22 @@ pub(crate) struct TxnConnection {
     dataset: Rc<Dataset>,
     counts: Rc<Counts>,
     bank: Bank,
-    /// When this target was opened: no other run has it.
+    /// The timestamp at which the target was opened. It serves as a unique run ID.
     run: TimeStamp,
 }
 
 impl TxnConnection {
-    /// How the client knows a key of the data set.
+    /// Converts a dataset key to the user key that the client expects.
     fn user_key(&self, key: &Bytes) -> Bytes {
         self.layout.user_key(key).unwrap_or_default()
     }
 
-    /// The row that [`Op::Increment`] is about.
+    /// Returns the key of the counter used by [`Op::Increment`].
     fn counter(&self) -> Bytes {
         format!("tinykv-bench-counter:{}", self.run).into()
     }
 
-    /// Where the transfers of this run begin in the history.
+    /// Returns the key prefix of this run's rows in the history table.
     fn history(&self) -> String {
         format!("{}{:020}:", self.bank.prefix(Table::History), self.run.0)
     }
@@ -268,7 +272,7 @@ impl TxnConnection {
         }
     }
 
-    /// Runs an operation once.
+    /// Attempts an operation once.
     async fn run_once(&self, op: &Op) -> Result<(), Failure> {
         match op {
             Op::Get { key } => {
@@ -318,7 +322,7 @@ impl TxnConnection {
     }
 
     async fn read_and_write(&self, Txn { reads, writes }: &Txn) -> Result<(), Failure> {
-        // Who only reads has nothing to lock.
+        // A read-only transaction needs no locks.
         let mut txn =
             if writes.is_empty() { self.txns.begin().await? } else { self.begin().await? };
         match &reads[..] {
@@ -335,7 +339,7 @@ impl TxnConnection {
             }
         }
         if self.locking == Locking::Pessimistic && 1 < writes.len() {
-            // All at once, not each at its put.
+            // Lock all keys in one batch instead of one at a time on each put.
             txn.lock_keys(writes.iter().map(|(key, _)| self.user_key(key))).await?;
         }
         for (key, value) in writes {
@@ -357,7 +361,8 @@ impl TxnConnection {
         self.add(&rows, amount, Some(history.into())).await
     }
 
-    /// Adds an amount to rows, and writes it down under the key `history`.
+    /// Adds `amount` to each of `rows` in one transaction. If `history` is given, also records the
+    /// amount under that key.
     async fn add(
         &self,
         rows: &[Bytes],
@@ -365,7 +370,7 @@ impl TxnConnection {
         history: Option<Bytes>,
     ) -> Result<(), Failure> {
         let mut txn = self.begin().await?;
-        // Whoever locks what he writes does it at once.
+        // In pessimistic mode, lock the history key in the same batch as the rows.
         let locked = history.iter().filter(|_| self.locking == Locking::Pessimistic);
         let found = txn.batch_get_for_update(rows.iter().chain(locked).cloned()).await?;
         if found.len() < rows.len() {
@@ -383,7 +388,7 @@ impl TxnConnection {
     }
 }
 
-/// Why a try did not succeed.
+/// The reason why an attempt failed.
 enum Failure {
     Client(client::Error),
     Op(OpError),
@@ -422,7 +427,7 @@ impl Connection for TxnConnection {
     }
 
     async fn put_many(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), OpError> {
-        // Nobody else writes these.
+        // No other transaction writes these keys, so pessimistic locks are unnecessary.
         let mut connection = TxnConnection { locking: Locking::Optimistic, ..self.clone() };
         connection.call(Op::Txn(Box::new(Txn { reads: Vec::new(), writes: pairs }))).await
     }

@@ -1,18 +1,20 @@
-//! Requests encoded by hand, and the codec that sends them.
+//! A specialised protobuf encoder for requests, and the gRPC codec that sends them.
 //!
-//! A request of the generated types is a value of 430 bytes (600 in a batch) that is built, moved through a dozen
-//! layers and walked twice to be encoded; that was a third of this client's own work. Here a request is written to
-//! bytes at once, with the context, which is the same for all requests of a region, encoded beforehand. Answers are
-//! decoded by the generated code.
+//! A generated request struct takes 430 bytes (600 in a batch). It is built, moved through a dozen
+//! layers and traversed twice during encoding, which would account for a third of the load
+//! generator's CPU time. This module instead writes a request directly to bytes. The context is the
+//! same for all requests to a region, so it is encoded in advance. Responses are decoded by the
+//! generated code.
 //!
-//! The codec differs from the usual one in its buffers: those of a small request come from the allocator's fast path.
-//! All targets use it, etcd with generated messages.
+//! The codec differs from the default one in its small initial buffers, which use the allocator's
+//! fast path. All targets use this module to send requests, although etcd uses generated messages.
 //!
-//! It stays here and is no part of the client. It borrows keys and values from the load, which exist until the answer, and
-//! it knows the route beforehand. The client has to own a request, which it may cut or send again elsewhere, and finds a
-//! route for each sending, in a core that knows no protobuf: it would encode the context each time as it does now.
+//! This encoder would not benefit the tinykv client. It borrows keys and values that outlive the
+//! request, and it knows the route in advance. The client must own each request in order to split
+//! it or retry it elsewhere. It also picks a route per attempt, in a core that is independent of
+//! protobuf, so it would still have to encode the context every time.
 //!
-//! The tests hold the bytes to those of the generated encoder.
+//! The tests check that the output is byte-for-byte identical to that of the generated encoder.
 
 use std::marker::PhantomData;
 
@@ -28,7 +30,7 @@ use tonic::{
 
 use crate::{error::OpError, generator::sql};
 
-// Field numbers of the messages (proto/tikv/{tikvpb,kvrpcpb,coprocessor}.proto).
+// Protobuf field numbers, from proto/tikv/{tikvpb,kvrpcpb,coprocessor}.proto.
 const BATCH_REQUESTS: u32 = 1;
 const BATCH_REQUEST_IDS: u32 = 2;
 const COMMAND_GET: u32 = 1;
@@ -49,7 +51,7 @@ const QUERY_VERSION: u32 = 7;
 const RANGE_START: u32 = 1;
 const RANGE_END: u32 = 2;
 
-/// Field number and kind, as they stand before every field.
+/// Returns the protobuf tag for a field number and wire type.
 const fn tag(field: u32, kind: u32) -> u64 {
     (field << 3 | kind) as u64
 }
@@ -60,31 +62,31 @@ const LENGTH: u32 = 2;
 /// A request to a store, without its context.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request<'a> {
-    /// The value of a key.
+    /// Reads a raw key.
     RawGet { key: &'a [u8] },
-    /// Set a key.
+    /// Writes a raw key.
     RawPut { key: &'a [u8], value: &'a [u8] },
-    /// At most `limit` pairs from `start` on, before `end`.
+    /// Scans up to `limit` raw pairs in `start..end`.
     RawScan { start: &'a [u8], end: &'a [u8], limit: u32 },
-    /// What transactions had made of a key by `version`.
+    /// Reads a transactional key at timestamp `version`.
     Get { key: &'a [u8], version: u64 },
-    /// The same by a plan, over the range of this key alone.
+    /// Runs a coprocessor plan over the single key `key` at timestamp `version`.
     Query { plan: &'a [u8], key: &'a [u8], version: u64 },
 }
 
-/// What goes out as one message.
+/// A value that can be sent as one gRPC message.
 pub(super) trait Outgoing: Send + Sync + 'static {
-    /// Appends the message's bytes.
+    /// Appends the encoded message to `out`.
     fn write(&self, out: &mut EncodeBuf<'_>);
 }
 
 impl<M: Message + 'static> Outgoing for M {
     fn write(&self, out: &mut EncodeBuf<'_>) {
-        self.encode(out).expect("an encode buffer grows as needed");
+        self.encode(out).expect("encode buffer should grow as needed");
     }
 }
 
-/// The frame of a unary request. `context` comes from [`context_field`].
+/// Encodes a unary request as a gRPC frame. `context` must come from [`context_field`].
 pub(super) fn frame(context: &[u8], request: Request<'_>) -> Bytes {
     let mut frame = proto::prefixed(context.len() + fields_len(request));
     frame.put_slice(context);
@@ -92,7 +94,7 @@ pub(super) fn frame(context: &[u8], request: Request<'_>) -> Bytes {
     frame.into()
 }
 
-/// A `BatchCommandsRequest` under construction.
+/// An incrementally encoded `BatchCommandsRequest`.
 #[derive(Debug, Default)]
 pub(super) struct BatchMessage {
     requests: Vec<u8>,
@@ -100,15 +102,15 @@ pub(super) struct BatchMessage {
 }
 
 impl BatchMessage {
-    /// A message that will carry so many requests.
+    /// Creates an empty message with capacity for the given number of requests.
     pub(super) fn with_capacity(requests: usize) -> BatchMessage {
-        /// A get with its context; what puts need beyond grows.
+        /// The approximate size of a get with its context. The buffer grows as needed for puts.
         const TYPICAL_BYTES: usize = 128;
         let (bytes, ids) = (requests * TYPICAL_BYTES, requests);
         BatchMessage { requests: Vec::with_capacity(bytes), ids: Vec::with_capacity(ids) }
     }
 
-    /// Adds a request. `context` comes from [`context_field`].
+    /// Appends a request. `context` must come from [`context_field`].
     pub(super) fn push(&mut self, id: u64, context: &[u8], request: Request<'_>) {
         let command = match request {
             Request::RawGet { .. } => COMMAND_RAW_GET,
@@ -129,7 +131,7 @@ impl BatchMessage {
         self.ids.push(id);
     }
 
-    /// The ids of the requests.
+    /// Returns the IDs of the requests in the message.
     pub(super) fn ids(&self) -> &[u64] {
         &self.ids
     }
@@ -149,7 +151,7 @@ impl Outgoing for BatchMessage {
     }
 }
 
-/// Length of a request's fields, the context aside.
+/// Returns the encoded length of a request's fields, excluding the context.
 fn fields_len(request: Request<'_>) -> usize {
     let number_len = |field, value| varint_len(tag(field, VARINT)) + varint_len(value);
     match request {
@@ -171,7 +173,7 @@ fn fields_len(request: Request<'_>) -> usize {
     }
 }
 
-/// Appends a request's fields, the context aside.
+/// Appends a request's fields, excluding the context.
 fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
     match request {
         Request::RawGet { key } => put_bytes(KEY, key, out),
@@ -197,7 +199,8 @@ fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
             put_varint(tag(QUERY_RANGE, LENGTH), out);
             put_varint(point_range_len(key) as u64, out);
             put_bytes(RANGE_START, key, out);
-            // The key with a zero behind it: there is none between the two.
+            // The exclusive end key is the key followed by a zero byte, which is its immediate
+            // successor.
             put_varint(tag(RANGE_END, LENGTH), out);
             put_varint(key.len() as u64 + 1, out);
             out.put_slice(key);
@@ -208,13 +211,13 @@ fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
     }
 }
 
-/// Length of a range that has this key alone.
+/// Returns the encoded length of a key range that contains only `key`.
 fn point_range_len(key: &[u8]) -> usize {
     let end = key.len() + 1;
     bytes_len(RANGE_START, key) + varint_len(tag(RANGE_END, LENGTH)) + varint_len(end as u64) + end
 }
 
-/// A context as the field of a request.
+/// Encodes `context` as the context field of a request.
 pub(super) fn context_field(context: &kvrpcpb::Context) -> Bytes {
     let mut field = Vec::new();
     put_bytes(CONTEXT, &context.encode_to_vec(), &mut field);
@@ -230,7 +233,7 @@ fn put_varint(mut value: u64, out: &mut impl BufMut) {
 }
 
 fn varint_len(value: u64) -> usize {
-    // Seven bits to a byte, and one byte for zero.
+    // Each byte holds seven bits, and zero takes one byte.
     ((63 - (value | 1).leading_zeros()) / 7 + 1) as usize
 }
 
@@ -244,10 +247,11 @@ fn bytes_len(field: u32, bytes: &[u8]) -> usize {
     varint_len(tag(field, LENGTH)) + varint_len(bytes.len() as u64) + bytes.len()
 }
 
-/// A client for unary calls. Frames are the same for all targets.
+/// The client that all targets use for unary calls. It sends pre-encoded frames.
 pub(super) type UnaryClient = Caller<Channel>;
 
-/// Calls a method. `path` is `/package.Service/Method`; `frame` comes from [`frame`] or [`proto::frame`].
+/// Makes a unary call. `path` is `/package.Service/Method`, and `frame` must come from [`frame`] or
+/// [`proto::frame`].
 pub(super) async fn unary<D: Wire>(
     client: &mut UnaryClient,
     path: &'static str,
@@ -257,12 +261,12 @@ pub(super) async fn unary<D: Wire>(
     Ok(D::parse(answer)?)
 }
 
-/// Waits until a connection takes a stream.
+/// Waits until the connection is ready to open a stream.
 pub(super) async fn ready(client: &mut Grpc<Channel>) -> Result<(), Status> {
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))
 }
 
-/// Sends messages of one type, receives generated ones of another.
+/// A codec that encodes messages of type `E` and decodes generated messages of type `D`.
 #[derive(Debug)]
 pub(super) struct WireCodec<E, D>(PhantomData<fn(E) -> D>);
 
@@ -272,7 +276,7 @@ impl<E, D> Default for WireCodec<E, D> {
     }
 }
 
-/// Buffers begin small and grow: most messages are of this size.
+/// Returns settings for buffers that start small, which suits most messages, and grow on demand.
 fn buffer_settings() -> BufferSettings {
     const BUFFER_BYTES: usize = 512;
     const YIELD_BYTES: usize = 32 << 10;

@@ -1,4 +1,4 @@
-//! Options of `bench gates`, and the clusters and loads that they select.
+//! Command-line options of `bench gates`, and helpers that build clusters and loads from them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -14,62 +14,67 @@ use crate::{
 /// Arguments of `bench gates`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct GatesArgs {
-    /// What to measure [default: everything].
+    /// Stages to run [default: all].
     #[arg(value_enum)]
     pub(crate) stages: Vec<Stage>,
-    /// The engine of the stores: fjall, or rocksdb if it is compiled in.
+    /// Storage engine for the stores: fjall, or rocksdb if it is compiled in.
     #[arg(long, default_value = "fjall", value_name = "ENGINE")]
     pub(crate) engine: String,
-    /// How often two sides are measured in turns.
+    /// Number of alternating rounds in each comparison.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
-    /// Length of a measurement.
+    /// Duration of one measurement, in seconds. Some stages use a multiple of it.
     #[arg(long, default_value = "3", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
-    /// Divide numbers of regions and bytes by this, to try things out. Figures are no gates then.
+    /// Divide region counts and data sizes by this factor for a quick trial run. The release
+    /// targets do not apply to such a run.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) scale_down: u64,
-    /// Where the data are meanwhile: some GiB. Default: the system's temporary folder.
+    /// Directory for the clusters' temporary data, which takes several GiB. Defaults to the
+    /// system's temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }
 
-/// Gates that are measured together.
+/// A group of gates that are measured together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Stage {
-    /// Gets beside etcd: G4, G5.
+    /// Get throughput relative to etcd (gates G4 and G5).
     Gets,
-    /// Puts beside etcd: G6 to G10.
+    /// Put throughput, CPU cost and latency relative to etcd (gates G6 to G10).
     Puts,
-    /// Syncs a put, 1,000 and 10,000 regions beside one: G12, G16, G19.
+    /// Fsyncs per put, and put performance on 1,000 and 10,000 regions relative to one (gates G12,
+    /// G16 and G19).
     Regions,
-    /// 10,000 idle regions, and a start with them: G17, G18, G26.
+    /// Resource usage and restart time with 10,000 idle regions (gates G17, G18 and G26).
     Idle,
-    /// Compaction of a GiB, and a start with a GiB of log: G20, G26.
+    /// Put latency while compacting 1 GiB, and restart time with 1 GiB of Raft log (gates G20 and
+    /// G26).
     Data,
-    /// A new replica of a GiB: G27.
+    /// Speed of moving a 1 GiB replica to a new store (gate G27).
     Replica,
-    /// Transactions beside etcd, beside raw puts and beside a bare server: G23, G24.
+    /// Transactions compared with etcd, raw puts and the echo server (gates G23 and G24).
     Txns,
-    /// Queries of SQL layers beside gets, and gets beside aggregates.
+    /// CPU cost of SQL point queries relative to KvGet, and KvGet latency during aggregates.
     Sql,
-    /// One client beside 64 with the largest requests, on a store that has 1 GiB of memory.
+    /// One client's latency while 64 others send maximum-size requests to a store with 1 GiB of
+    /// memory.
     Neighbors,
-    /// A disk whose syncs take 2 ms longer, beside the machine's own.
+    /// Put performance with 2 ms added to every fsync, relative to the normal disk.
     SlowDisk,
-    /// TLS beside plain text.
+    /// Throughput with TLS relative to plaintext.
     Tls,
-    /// A backup of 2 GiB beside puts, and the way back.
+    /// Put latency during a 2 GiB backup, and restore throughput.
     Backup,
 }
 
 impl GatesArgs {
-    /// A cluster of so many stores with the engine that is asked for.
+    /// Starts a cluster of `stores` stores with the selected engine and the given settings.
     pub(super) async fn cluster(&self, stores: usize, settings: &[&str]) -> Result<Cluster, Error> {
         self.cluster_with(stores, settings, None).await
     }
 
-    /// The same; it speaks TLS if there are certificates.
+    /// Like [`GatesArgs::cluster`], but enables TLS if `certificates` is given.
     pub(super) async fn cluster_with(
         &self,
         stores: usize,
@@ -81,7 +86,8 @@ impl GatesArgs {
         Cluster::start(stores, all, self.data_dir.as_deref(), certificates).await
     }
 
-    /// The load of a command line, for as long as is wanted here.
+    /// Parses load options from a command-line string, and applies this run's duration and data
+    /// directory.
     pub(super) fn load(&self, line: &str) -> LoadArgs {
         let (seconds, data_dir) = (self.seconds, self.data_dir.clone());
         LoadArgs { seconds, data_dir, ..LoadArgs::from_line(line) }

@@ -1,4 +1,4 @@
-//! What it costs to be safe: encryption, and backups.
+//! The stages that measure the overhead of TLS and of backups.
 
 use std::{
     fs,
@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// Two clusters that differ in their certificates only.
+/// Compares two clusters that are identical except that one uses TLS.
 pub(super) async fn tls(args: &GatesArgs) -> Measured {
     let plain = unless_signalled(args.cluster(STORES, &[])).await?;
     let files = plain.certificates().await?;
@@ -41,9 +41,9 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
     let mut gates = Vec::new();
     for (what, workload, line) in [
         ("gets, 64 clients", Workload::RawGet, "--clients 64"),
-        ("batched gets, 256", Workload::RawGet, "--clients 256 --batch 16"),
+        ("batched gets, 256 clients", Workload::RawGet, "--clients 256 --batch 16"),
         ("puts, 64 clients", Workload::RawPut, "--clients 64"),
-        ("batched puts, 256", Workload::RawPut, "--clients 256 --batch 16"),
+        ("batched puts, 256 clients", Workload::RawPut, "--clients 256 --batch 16"),
     ] {
         let load = args.load(line);
         let target = async |cluster: &Cluster| {
@@ -56,15 +56,16 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
         let plan = load.plan(load.warmup);
         let rounds = compare::run(&*encrypted, &*plain, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
-        let what = format!("TLS, {what}: rate, of plain text's");
+        let what = format!("TLS, {what}: throughput relative to plaintext");
         let gate = rate("", &what, Bar::AtLeast(0.85), &comparison);
-        let note = format!("{}; CPU {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));
+        let note = format!("{}; CPU ratio {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));
         gates.push(gate.with_note(note));
     }
     Ok(gates)
 }
 
-/// One store, so that the disk has everything once.
+/// Measures put latency during a backup, and restore throughput. Uses a single store, so that the
+/// data is written to disk only once.
 pub(super) async fn backup(args: &GatesArgs) -> Measured {
     const ONE: [&str; 1] = ["replication.max-replicas=1"];
     let place = InMemory::create()?;
@@ -83,12 +84,13 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
     };
     let (beside, took) = while_disturbed(&target, Workload::RawPut, &load, backing_up).await?;
     let note = format!(
-        "{:.1} ms, {:.1} ms quiet; {:.0} MB/s",
+        "{:.1} ms vs {:.1} ms baseline; {:.0} MB/s",
         beside.disturbed.p99_us as f64 / 1e3,
         beside.quiet.p99_us as f64 / 1e3,
         mb_per_s(took)
     );
-    // Raw data are as of several moments while somebody writes. Now nobody does.
+    // A raw backup taken during writes is not a consistent snapshot. Take another now that writes
+    // have stopped, so that the checksums can be compared.
     timed(&cluster, &["backup", &dir]).await?;
     let before = checksum(&cluster).await?;
     drop((target, cluster));
@@ -97,25 +99,25 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(1, &ONE)).await?;
     let restored = mb_per_s(timed(&cluster, &["restore", &dir]).await?);
     if checksum(&cluster).await? != before {
-        return Err(Error::Audit("a restored cluster has another checksum".to_owned()));
+        return Err(Error::Audit("the restored cluster's checksum differs from the original".to_owned()));
     }
-    let what = "a backup beside puts: their p99, of the quiet one";
-    let back = "a restore: rate, of a file's on this disk";
+    let what = "puts during a backup: p99 relative to baseline";
+    let back = "restore: throughput relative to disk bandwidth";
     Ok(vec![
         Gate::new("", what, Bar::AtMost(2.0), beside.p99_ratio).with_note(note),
         Gate::new("", back, Bar::AtLeast(0.5), restored / disk)
-            .with_note(format!("{restored:.0} MB/s, {disk:.0} MB/s")),
+            .with_note(format!("restore {restored:.0} MB/s, disk {disk:.0} MB/s")),
     ])
 }
 
-/// Runs a command on a cluster, and returns how long it took.
+/// Runs a `tinykv` subcommand against the cluster and returns its duration.
 async fn timed(cluster: &Cluster, command: &[&str]) -> Result<Duration, Error> {
     let (began, [endpoint]) = (clock::now(), cluster.endpoints());
     unless_signalled(tinykv(&[command, &["--endpoints", &endpoint]].concat())).await?;
     Ok(clock::now() - began)
 }
 
-/// That of all raw pairs.
+/// Returns the checksum of all raw key-value pairs in the cluster.
 async fn checksum(cluster: &Cluster) -> Result<client::Checksum, Error> {
     let call = CallOptions { timeout: Duration::from_secs(120), ..CallOptions::default() };
     let options = Options { call, ..Options::default() };
@@ -123,7 +125,8 @@ async fn checksum(cluster: &Cluster) -> Result<client::Checksum, Error> {
     Ok(client.raw().checksum(KeyRange::all()).await?)
 }
 
-/// A folder in memory, so that a backup's own writes disturb nobody. It goes when this is dropped.
+/// A temporary directory on tmpfs, deleted on drop. Backups are stored there so that their writes
+/// do not compete for the disk.
 struct InMemory(PathBuf);
 
 impl InMemory {

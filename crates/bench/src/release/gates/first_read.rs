@@ -1,4 +1,4 @@
-//! How long clients of a cluster that was killed wait for the first answer.
+//! Measures how soon reads succeed after all stores are killed and restarted.
 
 use std::time::{Duration, Instant};
 
@@ -16,28 +16,29 @@ use crate::{
     release::cluster::Cluster,
 };
 
-/// Readers, each of another key. They come one after the other, since each waits longer and longer between two tries.
+/// The number of readers, each of which reads a different key. Their starts are staggered, because
+/// a single reader's exponential backoff would make the measurement too coarse.
 const READERS: u64 = 16;
 const STAGGER: Duration = Duration::from_millis(30);
 
-/// How long a reader waits that got no answer at all.
+/// The delay before a reader retries a failed read.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How long it may take.
+/// How long to wait for a successful read.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// When reads were answered, counted from the start of the processes.
+/// The times until reads succeeded, measured from the restart of the stores.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Answered {
-    /// The first one.
+    /// The time until the first reader succeeded.
     pub(super) first: Duration,
-    /// The last one: of another region, if there are several.
+    /// The time until the last reader succeeded. It may read from another region than the first.
     pub(super) last: Duration,
 }
 
-/// Kills all stores at once, starts them, and reads keys of `load` until they are answered.
+/// Kills all stores at once, restarts them, and reads keys of `load` until every reader succeeds.
 pub(super) async fn after_kill(cluster: &mut Cluster, load: &LoadArgs) -> Result<Answered, Error> {
-    // Routes are known: it is the stores that are waited for.
+    // Fetch the routes before the kill, so that only store recovery is measured.
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let dataset = target.dataset();
     cluster.kill_stores();
@@ -56,7 +57,7 @@ pub(super) async fn after_kill(cluster: &mut Cluster, load: &LoadArgs) -> Result
         answered.push(read.ok_or_else(|| Error::NotReady {
             program: "the cluster",
             seconds: PATIENCE.as_secs(),
-            reason: "a read was not answered after a crash".to_owned(),
+            reason: "a read still failed after the stores were killed and restarted".to_owned(),
         })?);
     }
     cluster.until_ready().await?;
@@ -65,7 +66,8 @@ pub(super) async fn after_kill(cluster: &mut Cluster, load: &LoadArgs) -> Result
     Ok(Answered { first, last })
 }
 
-/// Reads until there is an answer; returns when that was, or `None`: it took too long.
+/// Waits for `after`, then retries a read until it succeeds. Returns the time since `began`, or
+/// `None` on timeout.
 async fn read(
     mut connection: impl Connection,
     op: Op,

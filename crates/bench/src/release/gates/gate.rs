@@ -1,15 +1,15 @@
-//! A measured figure and the target that it must meet.
+//! A release gate: a measured value and the target that it must meet.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// What a figure has to be.
+/// The target that a measured value must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Bar {
     AtLeast(f64),
     AtMost(f64),
-    /// It is reported.
+    /// The value has no target and is only reported.
     None,
 }
 
@@ -33,18 +33,18 @@ impl fmt::Display for Bar {
     }
 }
 
-/// One figure.
+/// One measured value and its verdict.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Gate {
-    /// Its number; empty: none.
+    /// The gate ID, such as "G4", or empty if the measurement has none.
     pub(super) gate: &'static str,
-    /// What is measured, with its unit.
+    /// A description of the measurement, including its unit.
     pub(super) what: String,
     pub(super) bar: String,
     pub(super) measured: f64,
-    /// `None`: there is no bar.
+    /// Whether the target was met, or `None` if there is no target.
     pub(super) holds: Option<bool>,
-    /// What else there is to know.
+    /// Additional details, such as the absolute values behind a ratio.
     pub(super) note: String,
 }
 

@@ -1,7 +1,8 @@
-//! `tinykv bench gates`: what a release must keep to, on clusters that are started for it.
+//! `tinykv bench gates`: checks the performance targets for a release on temporary clusters.
 //!
-//! Every gate is a ratio of two measurements of one run, or a bound that holds on any machine. Each stage starts the
-//! processes that it needs, on one disk, and ends them. What is measured, and how, is in `stages.rs`.
+//! Each gate is either a ratio of two measurements from the same run, or an absolute bound that
+//! applies to any machine. Each stage starts the processes it needs, all on one disk, and stops
+//! them afterwards. `stages.rs` defines the measurements.
 
 pub(crate) mod args;
 mod costs;
@@ -28,7 +29,7 @@ pub(crate) struct Gates {
     gates: Vec<Gate>,
 }
 
-/// `tinykv bench gates`.
+/// Runs `tinykv bench gates`.
 pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
     let stages = match &args.stages[..] {
         [] => Stage::value_variants(),
@@ -59,15 +60,15 @@ impl fmt::Display for Gates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "engine {}", self.engine)?;
         if self.scale_down != 1 {
-            write!(f, ", with 1/{} of the regions and data: no gates", self.scale_down)?;
+            write!(f, ", scaled down to 1/{} of the regions and data, so the targets do not apply", self.scale_down)?;
         }
         for Gate { gate, what, bar, measured, holds, note } in &self.gates {
             let verdict = match holds {
-                Some(true) => "holds",
+                Some(true) => "met",
                 Some(false) => "MISSED",
                 None => "",
             };
-            write!(f, "\n{gate:<4} {what:<58} {bar:>8} {measured:>8.3}  {verdict:<6}  {note}")?;
+            write!(f, "\n{gate:<4} {what:<66} {bar:>8} {measured:>8.3}  {verdict:<6}  {note}")?;
         }
         Ok(())
     }
@@ -83,16 +84,16 @@ mod tests {
         assert_eq!(holds(Bar::AtLeast(2.5), 2.5), Some(true));
         assert_eq!(holds(Bar::AtLeast(2.5), 2.4), Some(false));
         assert_eq!(holds(Bar::AtMost(0.5), 0.5), Some(true));
-        assert_eq!(holds(Bar::AtMost(0.5), f64::NAN), Some(false), "what is unknown holds nothing");
+        assert_eq!(holds(Bar::AtMost(0.5), f64::NAN), Some(false), "an unknown value should miss the target");
         assert_eq!(holds(Bar::None, 1.0), None);
     }
 
     #[test]
     fn people_see_what_was_missed() {
         let gates = vec![
-            Gate::new("G6", "rate, of etcd's", Bar::AtLeast(2.5), 2.25)
+            Gate::new("G6", "throughput relative to etcd", Bar::AtLeast(2.5), 2.25)
                 .with_note("2.1 to 2.4".to_owned()),
-            Gate::new("", "p50, of the quick disk's", Bar::None, 3.0),
+            Gate::new("", "p50 relative to the normal disk", Bar::None, 3.0),
         ];
         let text = Gates { engine: "fjall".to_owned(), scale_down: 1, gates }.to_string();
         let lines: Vec<String> = text
@@ -103,8 +104,8 @@ mod tests {
             lines,
             [
                 "engine fjall",
-                "G6 rate, of etcd's >= 2.5 2.250 MISSED 2.1 to 2.4",
-                "p50, of the quick disk's - 3.000",
+                "G6 throughput relative to etcd >= 2.5 2.250 MISSED 2.1 to 2.4",
+                "p50 relative to the normal disk - 3.000",
             ]
         );
     }

@@ -1,6 +1,7 @@
-//! The stages: which processes, which load, which figures.
+//! Defines the cluster, load and gates of each stage.
 //!
-//! Loads are written as people would type them after `bench raw-put` and `bench compare`: so they can be repeated alone.
+//! Loads are written as command-line options for `bench raw-put` or `bench compare`, so that each
+//! measurement can be reproduced on its own.
 
 use super::{
     args::GatesArgs,
@@ -34,10 +35,10 @@ use crate::{
     },
 };
 
-/// Stores of a cluster.
+/// The default number of stores in a cluster.
 pub(super) const STORES: usize = 3;
 
-/// What a region of any size needs.
+/// Settings that raise the split thresholds, so that the whole dataset stays in one region.
 const LARGE_REGIONS: [&str; 4] = [
     "coprocessor.region-max-size=64GiB",
     "coprocessor.region-split-size=32GiB",
@@ -47,22 +48,22 @@ const LARGE_REGIONS: [&str; 4] = [
 
 pub(super) type Measured = Result<Vec<Gate>, Error>;
 
-/// What a comparison with etcd needs beside its load.
+/// The options added to every comparison with etcd.
 const ETCD: &str = "--members 3 --keys 10000";
 
-/// G4 and G5.
+/// Measures get throughput relative to etcd (gates G4 and G5).
 pub(super) async fn gets(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(STORES, &[])).await?;
     let gets = async |line: &str| beside_etcd(args, &cluster, Workload::RawGet, line).await;
     let linearizable = gets("--clients 64").await?;
     let stale = gets("--clients 256 --batch 16 --stale-reads").await?;
     Ok(vec![
-        rate("G4", "gets, 64 clients: rate, of etcd's", Bar::AtLeast(2.5), &linearizable),
-        rate("G5", "batched gets, 256: rate, of etcd's stale ones", Bar::AtLeast(10.0), &stale),
+        rate("G4", "gets, 64 clients: throughput relative to etcd", Bar::AtLeast(2.5), &linearizable),
+        rate("G5", "batched gets, 256 clients: throughput relative to etcd stale reads", Bar::AtLeast(10.0), &stale),
     ])
 }
 
-/// G6 to G10.
+/// Measures put throughput, CPU cost and latency relative to etcd (gates G6 to G10).
 pub(super) async fn puts(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(STORES, &[])).await?;
     let puts = async |line: &str| beside_etcd(args, &cluster, Workload::RawPut, line).await;
@@ -70,39 +71,40 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
     let batched = puts("--clients 256 --batch 16").await?;
     let one = puts("--clients 1").await?;
     let mut gates = vec![
-        rate("G6", "puts, 64 clients: rate, of etcd's", Bar::AtLeast(2.5), &many),
+        rate("G6", "puts, 64 clients: throughput relative to etcd", Bar::AtLeast(2.5), &many),
         Gate::new(
             "G7",
-            "the same: CPU, of etcd's",
+            "puts, 64 clients: CPU per put relative to etcd",
             Bar::AtMost(0.4),
             or_nan(many.cpu_ratio_median),
         ),
-        rate("G8", "batched puts, 256: rate, of etcd's unary ones", Bar::AtLeast(6.0), &batched),
+        rate("G8", "batched puts, 256 clients: throughput relative to etcd unary puts", Bar::AtLeast(6.0), &batched),
         Gate::new(
             "G9",
-            "puts, one client: p50, of etcd's",
+            "puts, 1 client: p50 relative to etcd",
             Bar::AtMost(0.75),
             or_nan(one.p50_ratio_median),
         ),
     ];
     for (whose, capacity) in [
         ("etcd's", mean(&many, |round| round.theirs.ops_per_s)),
-        ("our", mean(&many, |round| round.ours.ops_per_s)),
+        ("tinykv's", mean(&many, |round| round.ours.ops_per_s)),
     ] {
         let at_rate = puts(&format!("--clients 64 --rate {:.0}", capacity / 2.0)).await?;
-        let what = format!("puts at half of {whose} capacity: p99, of etcd's");
+        let what = format!("puts at half of {whose} capacity: p99 relative to etcd");
         let p99 = |figures: fn(&Round) -> &Figures| {
             mean(&at_rate, |round| figures(round).p99_us as f64) / 1e3
         };
         let (ours, theirs) = (p99(|round| &round.ours), p99(|round| &round.theirs));
-        let note = format!("{:.0}/s: {ours:.1} ms, {theirs:.1} ms", capacity / 2.0);
+        let note = format!("at {:.0} ops/s: tinykv {ours:.1} ms, etcd {theirs:.1} ms", capacity / 2.0);
         let ratio = or_nan(at_rate.p99_ratio_median);
         gates.push(Gate::new("G10", what, Bar::AtMost(0.5), ratio).with_note(note));
     }
     Ok(gates)
 }
 
-/// G12, G16 and G19.
+/// Measures fsyncs per put, and the throughput and CPU cost of many regions relative to one (gates
+/// G12, G16 and G19).
 pub(super) async fn regions(args: &GatesArgs) -> Measured {
     let one = unless_signalled(args.cluster(STORES, &[])).await?;
     let mut gates = Vec::new();
@@ -110,7 +112,7 @@ pub(super) async fn regions(args: &GatesArgs) -> Measured {
         let load = args.load(&format!("--clients {clients}"));
         let figures = alone(&one, &load).await?;
         let syncs = or_nan(figures.syncs_per_put) / STORES as f64;
-        let what = format!("syncs a put and replica, {clients} clients");
+        let what = format!("fsyncs per put per replica, {clients} clients");
         gates.push(Gate::new("G12", what, Bar::AtMost(bar), syncs));
     }
 
@@ -122,21 +124,22 @@ pub(super) async fn regions(args: &GatesArgs) -> Measured {
         [(1_000 / args.scale_down, 0.9, None), (most, 0.7, Some(2.0))]
     {
         let many = unless_signalled(open_split(&load, &many.endpoints(), regions)).await?;
-        // The same keys in the same order on both.
+        // Write the same keys in the same order to both clusters.
         let generate = |target: &dyn Target| writes(target, &load, most);
         let plan = load.plan(load.warmup);
         let rounds = compare::run(&many, &one, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
-        let what = format!("{} regions: rate, of one region's", many.routes().count());
+        let what = format!("{} regions: throughput relative to one region", many.routes().count());
         gates.push(rate("G16", &what, Bar::AtLeast(rate_bar), &comparison));
-        let what = format!("{} regions: CPU a put, of one region's", many.routes().count());
+        let what = format!("{} regions: CPU per put relative to one region", many.routes().count());
         let (bar, cpu) = (cpu_bar.map_or(Bar::None, Bar::AtMost), comparison.cpu_ratio_median);
         gates.push(Gate::new("G19", what, bar, or_nan(cpu)));
     }
     Ok(gates)
 }
 
-/// G17, G18 and G26.
+/// Measures CPU usage, memory usage and restart time with many idle regions (gates G17, G18 and
+/// G26).
 pub(super) async fn idle(args: &GatesArgs) -> Measured {
     let mut cluster = unless_signalled(args.cluster(STORES, &[])).await?;
     let regions = 10_000 / args.scale_down;
@@ -145,7 +148,7 @@ pub(super) async fn idle(args: &GatesArgs) -> Measured {
     let report = unless_signalled(idle::measure(&idle, &cluster.endpoints())).await?;
     let cpu = report.idle.cpu_percent;
     let note = format!(
-        "{:.1} % with one region; cut in {:.1} s",
+        "{:.1}% with one region; splits took {:.1} s",
         report.before.map_or(f64::NAN, |before| before.cpu_percent),
         or_nan(report.split_seconds)
     );
@@ -156,18 +159,19 @@ pub(super) async fn idle(args: &GatesArgs) -> Measured {
     unless_signalled(target.load(load.seed)).await?;
     drop(target);
     let start = restart(&mut cluster, &load, &format!("{regions} regions")).await?;
-    let what = format!("{regions} idle regions: % of a processor, all stores");
+    let what = format!("{regions} idle regions: % of one CPU, all stores combined");
     Ok(vec![
         Gate::new("G17", what, Bar::AtMost(5.0), cpu).with_note(note),
-        Gate::new("G18", "the same: KiB a replica", Bar::AtMost(4.0), kib),
+        Gate::new("G18", "idle regions: KiB of memory per replica", Bar::AtMost(4.0), kib),
         start,
     ])
 }
 
-/// G20 and G26.
+/// Measures put latency during compaction, and restart time with a large Raft log (gates G20 and
+/// G26).
 pub(super) async fn data(args: &GatesArgs) -> Measured {
     let mut cluster = unless_signalled(args.cluster(STORES, &[])).await?;
-    // Of each region's log 72 MiB are kept at most: a GiB takes some regions.
+    // Each region retains at most 72 MiB of Raft log, so 1 GiB of log needs many regions.
     let stored = args.load(&format!("--value-size 16384 --keys {}", 65_536 / args.scale_down));
     let target = unless_signalled(open_split(&stored, &cluster.endpoints(), 32)).await?;
     unless_signalled(target.load(stored.seed)).await?;
@@ -179,15 +183,15 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
     drop(target);
     let disturbance = &merged.disturbance;
     let note = format!(
-        "{:.1} ms, {:.1} ms quiet; {} compactions",
+        "{:.1} ms vs {:.1} ms baseline; {} compactions",
         disturbance.disturbed.p99_us as f64 / 1e3,
         disturbance.quiet.p99_us as f64 / 1e3,
         merged.compactions
     );
     let log = cluster.disk_bytes("raft") as f64 / STORES as f64 / f64::from(1 << 30);
-    let start = restart(&mut cluster, &stored, &format!("{log:.2} GiB of log")).await?;
-    let (what, ratio) = ("compaction: p99 of puts, of the quiet one", disturbance.p99_ratio);
-    let worst = "the same: worst second, of the rate";
+    let start = restart(&mut cluster, &stored, &format!("{log:.2} GiB of Raft log")).await?;
+    let (what, ratio) = ("puts during compaction: p99 relative to baseline", disturbance.p99_ratio);
+    let worst = "puts during compaction: worst second relative to request rate";
     Ok(vec![
         Gate::new("G20", what, Bar::AtMost(3.0), ratio).with_note(note),
         Gate::new("G20", worst, Bar::AtLeast(0.6), disturbance.worst_second),
@@ -195,7 +199,7 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
     ])
 }
 
-/// G27.
+/// Measures the speed of a replica move and its effect on put latency (gate G27).
 pub(super) async fn replica(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(STORES + 1, &LARGE_REGIONS)).await?;
     let load = args.load(&format!("--value-size 4096 --keys {}", 262_144 / args.scale_down));
@@ -210,23 +214,23 @@ pub(super) async fn replica(args: &GatesArgs) -> Measured {
     let quiet = disturbance.quiet.p99_us as f64 / 1e3;
     let disturbed = disturbance.disturbed.p99_us as f64 / 1e3;
     Ok(vec![
-        Gate::new("G27", "a new replica: MB/s", Bar::AtLeast(150.0), report.mb_per_s)
+        Gate::new("G27", "replica move: MB/s", Bar::AtLeast(150.0), report.mb_per_s)
             .with_note(note),
         Gate::new(
             "G27",
-            "the same: p99 of puts, of the quiet one",
+            "puts during replica move: p99 relative to baseline",
             Bar::AtMost(3.0),
             disturbance.p99_ratio,
         )
-        .with_note(format!("{disturbed:.1} ms, {quiet:.1} ms quiet")),
-        Gate::new("", "a file on this disk: MB/s", Bar::None, disk.mb_per_s),
-        Gate::new("", "the same: p99 of a sync, of a quiet one", Bar::None, disk.p99_ratio()),
+        .with_note(format!("{disturbed:.1} ms vs {quiet:.1} ms baseline")),
+        Gate::new("", "disk bandwidth for a large write: MB/s", Bar::None, disk.mb_per_s),
+        Gate::new("", "fsyncs during a large write: p99 relative to idle disk", Bar::None, disk.p99_ratio()),
     ])
 }
 
-/// G23 and G24, and reads of one snapshot.
+/// Measures transactional writes (gates G23 and G24) and snapshot reads.
 pub(super) async fn txns(args: &GatesArgs) -> Measured {
-    // Raw keys beside transactions.
+    // API V2 allows raw and transactional data in the same cluster.
     let api = ["storage.api=v2"];
     let cluster = unless_signalled(args.cluster(STORES, &api)).await?;
     let one_key = beside_etcd(args, &cluster, Workload::TxnWrite, "--clients 64").await?;
@@ -247,16 +251,16 @@ pub(super) async fn txns(args: &GatesArgs) -> Measured {
     let get = mean(&batched, |round| or_nan(round.ours.server_cpu_us_per_op));
     let call = mean(&unary, |round| or_nan(round.theirs.server_cpu_us_per_op));
     Ok(vec![
-        rate("G23", "transactions of one key: rate, of etcd's", Bar::AtLeast(1.5), &one_key),
-        cpu("G24", "two keys in two regions: CPU, of a put's", Bar::AtMost(5.0), &two_regions),
-        cpu("", "the same, both batched", Bar::None, &two_regions_batched),
-        rate("", "KvGet, 64 clients: rate, of a bare server's", Bar::AtLeast(0.6), &unary),
-        Gate::new("", "batched KvGet, 256: µs of CPU", Bar::AtMost(8.0), get)
-            .with_note(format!("a bare server's unary call: {call:.0} µs (bar: for 15 µs)")),
+        rate("G23", "single-key transactions: throughput relative to etcd", Bar::AtLeast(1.5), &one_key),
+        cpu("G24", "2-key, 2-region transactions: CPU relative to a raw put", Bar::AtMost(5.0), &two_regions),
+        cpu("", "batched 2-key, 2-region transactions: CPU relative to a raw put", Bar::None, &two_regions_batched),
+        rate("", "KvGet, 64 clients: throughput relative to the echo server", Bar::AtLeast(0.6), &unary),
+        Gate::new("", "batched KvGet, 256 clients: µs of CPU per get", Bar::AtMost(8.0), get)
+            .with_note(format!("echo server unary call: {call:.0} µs (the target assumes 15 µs)")),
     ])
 }
 
-/// Queries of SQL layers for one row, and aggregates beside gets.
+/// Measures the CPU cost of SQL point queries, and KvGet latency during aggregates.
 pub(super) async fn sql(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(1, &["replication.max-replicas=1"])).await?;
     let queries = async |workload: Workload| {
@@ -272,13 +276,14 @@ pub(super) async fn sql(args: &GatesArgs) -> Measured {
     let beside_aggregates = measure_aggregates(&gets, &aggregates).await?;
     let ratio = beside_aggregates.p99_ratio_median;
     Ok(vec![
-        cpu("", "a row by its primary key: CPU, of a KvGet's", Bar::AtMost(3.0), &by_key),
-        cpu("", "the same by a unique index", Bar::AtMost(3.0), &by_index),
-        Gate::new("", "KvGets beside aggregates: p99, of the quiet one", Bar::AtMost(2.0), ratio),
+        cpu("", "SQL query by primary key: CPU relative to KvGet", Bar::AtMost(3.0), &by_key),
+        cpu("", "SQL query by unique index: CPU relative to KvGet", Bar::AtMost(3.0), &by_index),
+        Gate::new("", "KvGet during aggregates: p99 relative to baseline", Bar::AtMost(2.0), ratio),
     ])
 }
 
-/// One client beside neighbors that ask for as much as they may.
+/// Measures one client's latency and the store's memory while noisy neighbors send maximum-size
+/// requests.
 pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     const MEMORY_MIB: u32 = 1024;
     let memory = format!("memory.limit={MEMORY_MIB}MiB");
@@ -289,14 +294,14 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     let asked = NeighborsArgs { neighbors: 64, kinds: Vec::new(), load };
     let report = measure_neighbors(&asked, &cluster.endpoints()).await?;
     let p99 = |what: &str, disturbance: &Disturbance| {
-        let what = format!("{what} beside 64 large requests: p99, of the one alone");
+        let what = format!("{what} with 64 noisy neighbors: p99 relative to baseline");
         let ms = |figures: &Figures| figures.p99_us as f64 / 1e3;
         let (beside, alone) = (ms(&disturbance.disturbed), ms(&disturbance.quiet));
-        let note = format!("{beside:.1} ms, {alone:.1} ms alone");
+        let note = format!("{beside:.1} ms vs {alone:.1} ms baseline");
         Gate::new("", what, Bar::AtMost(5.0), disturbance.p99_ratio).with_note(note)
     };
     let peak = report.peak_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20));
-    let survived = if report.survived == Some(true) { "" } else { "the store is GONE" };
+    let survived = if report.survived == Some(true) { "" } else { "the store process EXITED" };
     let bar = Bar::AtMost(f64::from(MEMORY_MIB));
     let (slowest, time) = report.time_ratio();
     let (largest, memory) = report.memory_ratio();
@@ -306,22 +311,22 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     Ok(vec![
         p99("gets", &report.gets),
         p99("puts", &report.puts),
-        Gate::new("", "the same: MiB of the store", bar, or_nan(peak))
+        Gate::new("", "64 noisy neighbors: peak store memory in MiB", bar, or_nan(peak))
             .with_note(survived.to_owned()),
-        grows("a request of ten times the size: time", slowest, time),
-        grows("a request of ten times the size: memory", largest, memory),
+        grows("10x larger request: worst latency ratio", slowest, time),
+        grows("10x larger request: worst memory ratio", largest, memory),
     ])
 }
 
-/// A slow disk beside a quick one.
+/// Compares put performance with an added fsync delay against the normal disk.
 pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
     let quick = unless_signalled(args.cluster(STORES, &[])).await?;
     let slow = unless_signalled(args.cluster(STORES, &["raftstore.test-sync-delay=2ms"])).await?;
     let mut gates = Vec::new();
     for (what, line) in [
-        ("puts, one client", "--clients 1"),
+        ("puts, 1 client", "--clients 1"),
         ("puts, 64 clients", "--clients 64"),
-        ("batched puts, 256", "--clients 256 --batch 16"),
+        ("batched puts, 256 clients", "--clients 256 --batch 16"),
     ] {
         let load = args.load(line);
         let slow = open_cluster(&load, &slow.endpoints()).await?;
@@ -330,19 +335,19 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
         let rounds =
             compare::run(&slow, &quick, generate, load.plan(load.warmup), args.rounds).await?;
         let comparison = summary(&load, rounds);
-        let what = format!("syncs 2 ms slower, {what}: rate, of the quick disk's");
+        let what = format!("fsync +2 ms, {what}: relative throughput");
         let p50 = |figures: fn(&Round) -> &Figures| {
             mean(&comparison, |round| figures(round).p50_us as f64) / 1e3
         };
         let (ours, theirs) = (p50(|round| &round.ours), p50(|round| &round.theirs));
         let gate = rate("", &what, Bar::None, &comparison);
-        let note = format!("{}; p50 {ours:.1} ms, {theirs:.1} ms", gate.note);
+        let note = format!("{}; p50 {ours:.1} ms vs {theirs:.1} ms without the delay", gate.note);
         gates.push(gate.with_note(note));
     }
     Ok(gates)
 }
 
-/// Compares a cluster with etcd.
+/// Compares the cluster with etcd, using the load options in `line`.
 async fn beside_etcd(
     args: &GatesArgs,
     cluster: &Cluster,
@@ -352,7 +357,7 @@ async fn beside_etcd(
     beside(args, cluster, PeerName::Etcd, workload, &format!("{ETCD} {line}")).await
 }
 
-/// Compares a cluster with a peer.
+/// Compares the cluster with a baseline, using the load options in `line`.
 async fn beside(
     args: &GatesArgs,
     cluster: &Cluster,
@@ -364,7 +369,7 @@ async fn beside(
     compared(&CompareArgs { workload, with, rounds, load }, &cluster.endpoints()).await
 }
 
-/// Writes on one cluster.
+/// Measures raw puts on one cluster, without a baseline.
 async fn alone(cluster: &Cluster, load: &LoadArgs) -> Result<Figures, Error> {
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let generator = generator(Workload::RawPut, load, &target);
@@ -374,33 +379,33 @@ async fn alone(cluster: &Cluster, load: &LoadArgs) -> Result<Figures, Error> {
 
 async fn restart(cluster: &mut Cluster, load: &LoadArgs, with: &str) -> Result<Gate, Error> {
     let answered = unless_signalled(first_read::after_kill(cluster, load)).await?;
-    let note = format!("every read by {:.2} s", answered.last.as_secs_f64());
-    let what = format!("kill -9 of all stores, {with}: s to the first read");
+    let note = format!("all readers succeeded by {:.2} s", answered.last.as_secs_f64());
+    let what = format!("kill -9 of all stores, {with}: seconds to first read");
     Ok(Gate::new("G26", what, Bar::AtMost(5.0), answered.first.as_secs_f64()).with_note(note))
 }
 
-/// The result of some rounds on two clusters.
+/// Summarises the rounds of a comparison between two tinykv clusters.
 pub(super) fn summary(load: &LoadArgs, rounds: Vec<Round>) -> Comparison {
     let setting = Setting::new(Workload::RawPut, "tinykv", load.batch, load);
     let peer = Peer { with: "tinykv", with_batch: load.batch.unwrap_or(0), with_members: None };
     Comparison::new(setting, peer, rounds)
 }
 
-/// The ratio of rates as a figure.
+/// Builds a gate from a comparison's median throughput ratio.
 pub(super) fn rate(gate: &'static str, what: &str, bar: Bar, comparison: &Comparison) -> Gate {
     let ours = mean(comparison, |round| round.ours.ops_per_s);
-    let note = format!("{}; {ours:.0}/s", spread(comparison, |round| round.ratio));
+    let note = format!("{}; {ours:.0} ops/s", spread(comparison, |round| round.ratio));
     Gate::new(gate, what, bar, or_nan(comparison.ratio_median)).with_note(note)
 }
 
-/// The ratio of the servers' processor times a request as a figure.
+/// Builds a gate from a comparison's median ratio of server CPU time per request.
 fn cpu(gate: &'static str, what: &str, bar: Bar, comparison: &Comparison) -> Gate {
     let ours = mean(comparison, |round| or_nan(round.ours.server_cpu_us_per_op));
     let note = format!("{}; {ours:.0} µs", spread(comparison, |round| round.cpu_ratio));
     Gate::new(gate, what, bar, or_nan(comparison.cpu_ratio_median)).with_note(note)
 }
 
-/// The least and the greatest of the rounds' ratios, and what failed meanwhile.
+/// Formats the range of the per-round ratios, followed by the error count if any request failed.
 fn spread(comparison: &Comparison, ratio: impl Fn(&Round) -> Option<f64>) -> String {
     let (least, most) = comparison
         .rounds
@@ -418,7 +423,7 @@ fn mean(comparison: &Comparison, of: impl Fn(&Round) -> f64) -> f64 {
     comparison.rounds.iter().map(of).sum::<f64>() / comparison.rounds.len().max(1) as f64
 }
 
-/// What could not be measured is no number, and holds no bar.
+/// Converts an unknown value to NaN, which fails every threshold.
 pub(super) fn or_nan(value: Option<f64>) -> f64 {
     value.unwrap_or(f64::NAN)
 }

@@ -1,7 +1,9 @@
-//! The requests of a neighbor: one list of kinds, each as large as limits allow, or a tenth of that.
+//! The requests that a noisy neighbor sends. Each kind comes in two sizes: the maximum that the
+//! limits allow, and a tenth of that.
 //!
-//! All read the same stock, which [`Neighbor::stock`] writes once. What a kind changes lies under keys of its neighbor, and is
-//! taken away again: locks by a rollback, pairs by the next ones. Only regions stay cut.
+//! All neighbors read the same data, which [`Neighbor::load_shared_data`] writes once. Each
+//! neighbor writes only under its own keys, and its writes do not accumulate: locks are released,
+//! and pairs are overwritten by the next request. Only region splits are permanent.
 
 use std::{rc::Rc, time::Duration};
 
@@ -20,29 +22,30 @@ use crate::{
     },
 };
 
-/// Small pairs of one request. With its locks and records a transaction of so many is an entry of almost the greatest size.
+/// The number of small pairs in a maximum-size request. Including lock and write records, a
+/// transaction of this size nearly fills a maximum-size Raft entry.
 const PAIRS: usize = 40_000;
 
-/// Bytes of a small pair's value.
+/// The value size of a small pair.
 const PAIR_BYTES: usize = 128;
 
-/// Large values of one request.
+/// The number of large values in a batch get.
 const VALUES: usize = 16;
 
-/// Ranges of one request that scans several.
+/// The number of ranges in a maximum-size batch scan.
 const RANGES: usize = 100;
 
-/// The type of a column of text in MySQL.
+/// The MySQL type code for VARCHAR.
 const VARCHAR: i32 = 15;
 
-/// The table whose records the stock has, and its only column.
+/// The ID of the table that holds the shared rows, and the ID of its only column.
 const TABLE: i64 = 1;
 const COLUMN: u8 = 2;
 
-/// How long locks may be there. Whoever made them removes them.
+/// The lock TTL. Each neighbor releases its own locks, so they should never expire.
 const LOCK_TTL_MS: u64 = 60_000;
 
-/// A kind of request.
+/// A kind of request that a neighbor sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Kind {
@@ -63,12 +66,12 @@ pub(crate) enum Kind {
     ScanLock,
     PessimisticLock,
     Coprocessor,
-    /// The last one: what it cuts stays cut.
+    /// Region splits, which are permanent and are therefore measured last.
     SplitRegion,
 }
 
 impl Kind {
-    /// The name on the command line and in reports.
+    /// Returns the name used on the command line and in reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Kind::RawPut => "raw-put",
@@ -93,12 +96,12 @@ impl Kind {
     }
 }
 
-/// How large a request is.
+/// The size of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Size {
-    /// As large as limits allow.
+    /// The largest size that the limits allow.
     Whole,
-    /// A tenth of that.
+    /// A tenth of the maximum size.
     Tenth,
 }
 
@@ -110,7 +113,7 @@ impl Size {
         }
     }
 
-    /// The name of its part of the stock.
+    /// Returns the key prefix of the shared large values of this size.
     fn name(self) -> &'static str {
         match self {
             Size::Whole => "whole",
@@ -119,15 +122,15 @@ impl Size {
     }
 }
 
-/// A client that asks for as much as it may.
+/// A client that sends maximum-size requests.
 #[derive(Clone, Debug)]
 pub(super) struct Neighbor {
     client: Client,
     raw: FreeConnection,
     txn: FreeConnection,
-    /// Tells its keys from those of others.
+    /// The neighbor's index, which keeps its keys distinct from those of other neighbors.
     number: usize,
-    /// Values are cut from it.
+    /// Random bytes that values are sliced from.
     random: Bytes,
 }
 
@@ -138,7 +141,7 @@ const fn question(path: &'static str, expected: Expected) -> Question {
 }
 
 impl Neighbor {
-    /// `count` neighbors, each with a connection of its own.
+    /// Connects `count` neighbors, each with its own connection.
     pub(super) async fn connect(
         endpoints: &[String],
         count: usize,
@@ -147,7 +150,7 @@ impl Neighbor {
         let routes = |layout| Rc::new(Routes::of(client.clone(), layout, count));
         let (raw, txn) = (routes(client.layout()), routes(client.txn_layout()));
         if !matches!(client.layout(), KeyLayout::RawV2 { .. }) {
-            let message = "neighbors send requests of both kinds: the cluster needs storage.api v2";
+            let message = "neighbors send both raw and transactional requests, so the cluster needs storage.api v2";
             return Err(Error::Usage(message.to_owned()));
         }
         let mut rng = fastrand::Rng::with_seed(1);
@@ -162,7 +165,7 @@ impl Neighbor {
         Ok((0..count).map(neighbor).collect())
     }
 
-    /// Writes what all neighbors read.
+    /// Writes the data that all neighbors read.
     pub(super) async fn stock(&self) -> Result<(), OpError> {
         self.put_pairs(b"stock", PAIRS).await?;
         let rows = (0..PAIRS).map(|row| (self.row_key(row), self.row())).collect();
@@ -178,7 +181,8 @@ impl Neighbor {
         Ok(())
     }
 
-    /// Sends a request of that kind, with all that has to be before and after it. Returns how long the one itself took.
+    /// Sends one request of the given kind, along with any setup and cleanup requests. Returns the
+    /// latency of the main request only.
     pub(super) async fn ask(&self, kind: Kind, size: Size) -> Asked {
         let pairs = size.of(PAIRS);
         let value = size.of(limits::VALUE_BYTES_MAX);
@@ -299,7 +303,8 @@ impl Neighbor {
         }
     }
 
-    /// Locks keys, and frees them.
+    /// Locks `pairs` keys and then releases the locks. Returns the latency of the request that
+    /// `kind` names.
     async fn lock(&self, kind: Kind, pairs: usize) -> Asked {
         let layout = self.client.txn_layout();
         let keys: Vec<Bytes> = (0..pairs).map(|pair| self.key(layout, b"lock", pair)).collect();
@@ -422,7 +427,7 @@ impl Neighbor {
         self.commit(&keys, start).await.map(|_| ())
     }
 
-    /// All rows of the first records, computed by the store.
+    /// Scans the first `rows` rows of the shared table through the coprocessor.
     async fn ask_for_rows(&self, rows: usize) -> Asked {
         let column = tipb::ColumnInfo {
             column_id: Some(i64::from(COLUMN)),
@@ -457,7 +462,7 @@ impl Neighbor {
         self.txn.ask(question("/tikvpb.Tikv/Coprocessor", found), &start, select).await
     }
 
-    /// Cuts the last region, behind all that was cut before.
+    /// Splits the last region at `keys` new keys, which sort after all earlier split keys.
     async fn split(&self, keys: usize) -> Asked {
         let layout = self.client.txn_layout();
         let name = format!("~{:020}", self.now().await?);
@@ -501,7 +506,7 @@ impl Neighbor {
         Ok(self.client.timestamp().await?.0)
     }
 
-    /// A name for what only this neighbor writes.
+    /// Returns a key prefix that is unique to this neighbor.
     fn own(&self, what: &[u8]) -> Vec<u8> {
         [what, format!("-{:06}", self.number).as_bytes()].concat()
     }
@@ -514,14 +519,15 @@ impl Neighbor {
         numbered(self.client.layout(), name, pair)
     }
 
-    /// The key of a record, as TiDB has it.
+    /// Returns the key of a table row, in TiDB's encoding.
     fn row_key(&self, row: usize) -> Bytes {
         let ordered = |number: i64| (number ^ i64::MIN).to_be_bytes();
         let key = [&b"t"[..], &ordered(TABLE), b"_r", &ordered(row as i64)].concat();
         self.client.txn_layout().request_key(key.into())
     }
 
-    /// A record with one column: version, flags, one value, no NULL, its column, where it ends, and the value.
+    /// Encodes a row with one column. The layout is: version, flags, non-NULL column count (1),
+    /// NULL column count (0), column ID, end offset, and value.
     fn row(&self) -> Bytes {
         let [end_low, end_high] = (PAIR_BYTES as u16).to_le_bytes();
         let head = [128, 0, 1, 0, 0, 0, COLUMN, end_low, end_high];

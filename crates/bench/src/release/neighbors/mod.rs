@@ -1,12 +1,14 @@
-//! What one client notices of others that ask for as much as they may, and whether the store survives them.
+//! A noisy-neighbor benchmark. It measures one client's latency while other clients send
+//! maximum-size requests, and checks that the store survives.
 //!
-//! First each kind of request is sent alone, in two sizes: neither time nor memory may grow much faster than the request. Then a
-//! client gets and puts at a steady rate, alone and beside neighbors that send requests of every kind as fast as they are
-//! answered. The store's memory is the most that its process ever had, whatever limit it runs under; `memory.limit` of the
-//! store says how much that may be, and a control group or `ulimit` around it is another judge.
+//! First, each kind of request is sent on its own at two sizes. Neither latency nor memory usage
+//! should grow much faster than the request size. Then one client sends gets and puts at a steady
+//! rate, both with and without neighbors that send every kind of request back to back. The report
+//! gives the store process's peak resident memory, which should stay below the store's
+//! `memory.limit`. Running the store under a cgroup or `ulimit` provides an independent check.
 //!
-//! The neighbors have a thread of their own, which lets all others of the machine go first: what they cost here is not to be taken
-//! for what they cost the store.
+//! The neighbors run on a separate thread at the lowest priority, so that their client-side CPU
+//! usage is not mistaken for load on the store.
 
 mod kinds;
 
@@ -40,58 +42,60 @@ use crate::{
 };
 use kinds::{Kind, Neighbor, Size};
 
-/// Requests a second of the client that is watched, unless somebody says otherwise: few enough that it is no load.
+/// The default request rate of the measured client, per second. It is low enough to add no
+/// significant load.
 const RATE: f64 = 100.0;
 
-/// How often a request of each kind and size is sent alone.
+/// The number of times each kind and size of request is sent on its own.
 const TRIES: u32 = 7;
 
-/// Less than this is not compared: it is what the machine does beside, and what an allocator keeps.
+/// Lower bounds applied to latency and memory before computing ratios. Smaller values are dominated
+/// by system noise and by memory that the allocator retains.
 const TIME_MIN: Duration = Duration::from_millis(2);
 const MEMORY_MIN: u64 = 16 << 20;
 
-/// How long a request may take before it counts as never answered.
+/// The timeout for a neighbor's request.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// How long a neighbor waits that was refused.
+/// The delay after a neighbor's request fails.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Arguments of `bench neighbors`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NeighborsArgs {
-    /// Neighbors: each has a request under way all the time.
+    /// Number of noisy neighbors. Each always has one request in flight.
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = parse_count)]
     pub(crate) neighbors: usize,
-    /// What they ask for [default: everything].
+    /// Comma-separated kinds of request that the neighbors send [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KIND,...")]
     pub(crate) kinds: Vec<Kind>,
     #[command(flatten)]
     pub(crate) load: LoadArgs,
 }
 
-/// A kind of request in two sizes, each sent alone.
+/// How the cost of one kind of request grows with its size, measured without neighbors.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Growth {
     pub(crate) kind: Kind,
-    /// Of a tenth of the greatest size.
+    /// The latency at a tenth of the maximum size.
     pub(crate) tenth_ms: f64,
-    /// Of the greatest size.
+    /// The latency at the maximum size.
     pub(crate) whole_ms: f64,
-    /// How much more time ten times the size takes.
+    /// The latency at the maximum size, relative to a tenth of that size.
     pub(crate) time_ratio: f64,
-    /// Memory of the store's process beyond what it had before, at most.
+    /// The peak increase in store memory at a tenth of the maximum size.
     pub(crate) tenth_bytes: Option<u64>,
     pub(crate) whole_bytes: Option<u64>,
     pub(crate) memory_ratio: Option<f64>,
 }
 
-/// What became of the neighbors' requests of one kind.
+/// The outcomes of the neighbors' requests of one kind.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Tally {
     pub(crate) answered: u64,
     pub(crate) refused: u64,
     pub(crate) slowest_s: f64,
-    /// The first refusal, in words.
+    /// The error message of the first failed request.
     pub(crate) first_refusal: Option<String>,
 }
 
@@ -105,13 +109,14 @@ pub(crate) struct NeighborsReport {
     pub(crate) gets: Disturbance,
     pub(crate) puts: Disturbance,
     pub(crate) tallies: Tallies,
-    /// Whether the processes that were there at first were there at the end; `None`: they are on another machine.
+    /// Whether all store processes were still running at the end, or `None` if they are on another
+    /// machine.
     pub(crate) survived: Option<bool>,
-    /// Memory that the stores' processes had at most.
+    /// The combined peak resident memory of the store processes.
     pub(crate) peak_bytes: Option<u64>,
 }
 
-/// `tinykv bench neighbors`.
+/// Runs `tinykv bench neighbors`.
 pub(crate) async fn run(
     args: NeighborsArgs,
     endpoints: &[String],
@@ -120,10 +125,12 @@ pub(crate) async fn run(
     print(&measure_neighbors(&args, endpoints).await?, json)
 }
 
-/// Measures on a cluster whose requests are not cut by regions, except where neighbors cut them.
+/// Runs the benchmark. The cluster must not split regions by size, because every request has to fit
+/// in one region. Only the neighbors' split requests create regions.
 ///
 /// # Errors
-/// The cluster does not take both raw requests and transactions, or refuses what the neighbors read.
+/// Returns an error if the cluster does not accept both raw and transactional requests, or rejects
+/// the data that the neighbors need to read.
 pub(crate) async fn measure_neighbors(
     args: &NeighborsArgs,
     endpoints: &[String],
@@ -137,7 +144,8 @@ pub(crate) async fn measure_neighbors(
         some => some.to_vec(),
     };
 
-    // These come first: the store merges what neighbors wrote for long after they have stopped.
+    // Measure both baselines first, because the store keeps compacting the neighbors' writes long
+    // after they stop.
     let gets = Baseline::measure(&target, Workload::RawGet, &load).await?;
     let puts = Baseline::measure(&target, Workload::RawPut, &load).await?;
 
@@ -159,7 +167,7 @@ pub(crate) async fn measure_neighbors(
     Ok(NeighborsReport { neighbors, growth, gets, puts, tallies, survived, peak_bytes })
 }
 
-/// Sends each kind alone, in both sizes by turns.
+/// Measures each kind of request on its own, alternating between the two sizes.
 async fn grow(neighbor: &Neighbor, kinds: &[Kind], pids: &[u32]) -> Result<Vec<Growth>, Error> {
     let mut growth = Vec::new();
     for &kind in kinds {
@@ -174,7 +182,7 @@ async fn grow(neighbor: &Neighbor, kinds: &[Kind], pids: &[u32]) -> Result<Vec<G
     Ok(growth)
 }
 
-/// What one request costs while there is no other one.
+/// Measures the latency and memory cost of one request, with no other requests in flight.
 async fn ask_alone(
     neighbor: &Neighbor,
     kind: Kind,
@@ -190,25 +198,27 @@ async fn ask_alone(
     Ok((took, more.map(|(peak, before)| peak.saturating_sub(before))))
 }
 
-/// The median of the times. Of the memory the most: later tries find what the first one has left.
+/// Returns the median latency and the maximum memory increase. Memory uses the maximum because
+/// later attempts reuse memory that the first one allocated.
 fn usual_cost(mut costs: Vec<Cost>) -> Cost {
     costs.sort_unstable_by_key(|(time, _)| *time);
     let median = costs.get(costs.len() / 2).map(|(time, _)| *time);
     (median.unwrap_or_default(), costs.iter().filter_map(|(_, bytes)| *bytes).max())
 }
 
-/// Has `count` neighbors ask for so long. Returns what became of it.
+/// Runs `count` neighbors on a separate thread for `length`, and returns the outcomes of their
+/// requests.
 async fn crowd(
     endpoints: &[String],
     count: usize,
     kinds: &[Kind],
     length: Duration,
 ) -> Result<Tallies, Error> {
-    let machine = |source| Error::Machine { what: "a thread for neighbors", source };
+    let machine = |source| Error::Machine { what: "start the neighbors thread", source };
     let (endpoints, kinds) = (endpoints.to_vec(), kinds.to_vec());
     let (tell, told) = oneshot::channel();
     let body = move || {
-        // A machine that refuses this treats all threads alike.
+        // If the priority cannot be lowered, run at normal priority.
         let _ = rustix::process::setpriority_process(None, 19);
         let runtime =
             Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
@@ -220,7 +230,7 @@ async fn crowd(
         let _ = tell.send(asked);
     };
     thread::Builder::new().name("neighbors".to_owned()).spawn(body).map_err(machine)?;
-    told.await.unwrap_or_else(|_| Err(Error::Load("the neighbors' thread has ended".to_owned())))
+    told.await.unwrap_or_else(|_| Err(Error::Load("the neighbors thread exited without a result".to_owned())))
 }
 
 async fn ask_all(
@@ -232,10 +242,10 @@ async fn ask_all(
     let end = clock::now() + length;
     let mut asking = JoinSet::new();
     for (number, neighbor) in Neighbor::connect(endpoints, count).await?.into_iter().enumerate() {
-        // What is cut stays cut: one neighbor is enough for that.
+        // Splits are permanent, so only one neighbor sends them.
         let is_wanted = |kind: &&Kind| number == 0 || **kind != Kind::SplitRegion;
         let mut kinds: VecDeque<Kind> = kinds.iter().filter(is_wanted).copied().collect();
-        // Each begins with another kind, so that there are always some of all.
+        // Start each neighbor with a different kind, so that all kinds are always in flight.
         let first = number % kinds.len().max(1);
         kinds.rotate_left(first);
         asking.spawn_local(async move {
@@ -307,12 +317,12 @@ impl Growth {
 }
 
 impl NeighborsReport {
-    /// The kind whose time grows fastest, and by how much.
+    /// Returns the kind of request whose latency grows most with size, and its ratio.
     pub(crate) fn time_ratio(&self) -> (&'static str, f64) {
         self.most(|growth| Some(growth.time_ratio))
     }
 
-    /// The same of memory.
+    /// Returns the kind of request whose memory usage grows most with size, and its ratio.
     pub(crate) fn memory_ratio(&self) -> (&'static str, f64) {
         self.most(|growth| growth.memory_ratio)
     }
@@ -329,16 +339,16 @@ impl fmt::Display for NeighborsReport {
         let mib = |bytes: Option<u64>| {
             bytes.map_or_else(|| "unknown".to_owned(), |bytes| format!("{}", bytes >> 20))
         };
-        let head = ("alone: ms", "ten times", "ratio", "MiB", "ten times");
+        let head = ("ms at 10%", "ms at max", "ratio", "MiB at 10%", "MiB at max");
         writeln!(
             f,
-            "{:<17} {:>10} {:>10} {:>6} {:>8} {:>10}",
-            "", head.0, head.1, head.2, head.3, head.4
+            "latency and memory of a single request, at 10% of the maximum size and at the maximum\n{:<17} {:>10} {:>10} {:>6} {:>11} {:>11}",
+            "request kind", head.0, head.1, head.2, head.3, head.4
         )?;
         for growth in &self.growth {
             writeln!(
                 f,
-                "{:<17} {:>10.1} {:>10.1} {:>6.1} {:>8} {:>10}",
+                "{:<17} {:>10.1} {:>10.1} {:>6.1} {:>11} {:>11}",
                 growth.kind.name(),
                 growth.tenth_ms,
                 growth.whole_ms,
@@ -352,7 +362,7 @@ impl fmt::Display for NeighborsReport {
             let Tally { answered, refused, slowest_s, first_refusal } = tally;
             write!(
                 f,
-                "{kind:<17} {answered:>6} answered, {slowest_s:.1} s at most; {refused} refused"
+                "{kind:<17} {answered:>6} succeeded, max latency {slowest_s:.1} s; {refused} failed"
             )?;
             match first_refusal {
                 Some(refusal) => writeln!(f, ": {refusal}")?,
@@ -361,11 +371,11 @@ impl fmt::Display for NeighborsReport {
         }
         writeln!(f, "\n{}\n{}", self.gets, self.puts)?;
         let survived = match self.survived {
-            Some(true) => "all of them are still there",
-            Some(false) => "NOT ALL of them are still there",
-            None => "they are on another machine",
+            Some(true) => "all still running",
+            Some(false) => "at least one EXITED",
+            None => "not on this machine",
         };
-        write!(f, "the stores' processes: {survived}; {} MiB at most", mib(self.peak_bytes))
+        write!(f, "store processes: {survived}; peak memory (MiB): {}", mib(self.peak_bytes))
     }
 }
 
@@ -393,6 +403,6 @@ mod tests {
         all.count(Err(OpError::Refused("first".to_owned())));
         all.add(tally);
         assert_eq!((all.answered, all.refused, all.slowest_s), (1, 2, 2.0));
-        assert_eq!(all.first_refusal.as_deref(), Some("refused: first"));
+        assert_eq!(all.first_refusal.as_deref(), Some("rejected: first"));
     }
 }
