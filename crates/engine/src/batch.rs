@@ -1,48 +1,50 @@
-//! The unit of atomic change.
+//! Write batches, the engine's unit of atomicity.
 
 use types::Bytes;
 
 use crate::{Error, Family, KEY_BYTES_MAX, Result};
 
-/// Keys and values below this are copied when an engine keeps them in memory. They come as slices of network
-/// buffers, and one small slice that stayed would keep its whole buffer alive.
+/// Keys and values smaller than this are copied before an engine keeps them in memory. They arrive
+/// as slices of network buffers, and retaining a small slice would pin its whole buffer.
 const SHARED_MIN: usize = 4 << 10;
 
-/// The bytes as they may stay in memory.
+/// Returns bytes that are safe to retain in memory. Small slices are copied and large ones are
+/// shared.
 pub(crate) fn owned(bytes: &Bytes) -> Bytes {
     if bytes.len() < SHARED_MIN { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
 }
 
-/// One change of one key.
+/// A write to a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Sets a key. An empty value is a value.
+    /// Sets a key to a value. An empty value is distinct from a missing key.
     Put(Family, Bytes, Bytes),
-    /// Removes a key, if it is there.
+    /// Deletes a key, if it exists.
     Delete(Family, Bytes),
 }
 
-/// Changes that take effect together. Later changes of the same key win.
+/// A list of writes that are applied atomically. If a key is written more than once, the last write
+/// wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     ops: Vec<Op>,
     bytes: usize,
-    /// Whether all keys and values may stay in memory as they are.
+    /// True if all keys and values can be retained in memory without copying.
     are_owned: bool,
 }
 
 impl WriteBatch {
-    /// No changes.
+    /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
     }
 
-    /// No changes yet, and then only of keys and values that are [`owned`].
+    /// Creates an empty batch whose keys and values will all have passed through [`owned`] already.
     pub(crate) fn of_owned() -> WriteBatch {
         WriteBatch { are_owned: true, ..WriteBatch::default() }
     }
 
-    /// What makes keys and values of this batch such that may stay in memory.
+    /// Returns a function that makes this batch's keys and values safe to retain in memory.
     pub(crate) fn owner(&self) -> fn(Bytes) -> Bytes {
         if self.are_owned { |bytes| bytes } else { |bytes| owned(&bytes) }
     }
@@ -59,25 +61,25 @@ impl WriteBatch {
         self.ops.push(Op::Put(family.into(), key, value));
     }
 
-    /// Removes `key`.
+    /// Deletes `key`.
     pub fn delete(&mut self, family: impl Into<Family>, key: impl Into<Bytes>) {
         let key = key.into();
         self.bytes += key.len();
         self.ops.push(Op::Delete(family.into(), key));
     }
 
-    /// The changes, in order.
+    /// Returns the operations in order.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// The changes, in order, to keep.
+    /// Consumes the batch and returns its operations in order.
     pub fn into_ops(self) -> Vec<Op> {
         self.ops
     }
 
-    /// Refuses keys that no engine takes. Callers check theirs long before; an engine must not lose a write, or
-    /// panic, because one of them did not.
+    /// Rejects empty and oversized keys. Callers validate keys much earlier, but a missed check
+    /// must not make an engine lose a write or panic.
     pub(crate) fn check(&self) -> Result<()> {
         let mut lengths = self.ops.iter().map(|op| match op {
             Op::Put(_, key, _) | Op::Delete(_, key) => key.len(),
@@ -88,17 +90,17 @@ impl WriteBatch {
         }
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of the keys and values.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How many changes.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// Whether there are none.
+    /// Returns true if the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }

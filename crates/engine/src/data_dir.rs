@@ -1,13 +1,15 @@
-//! The folder of one store or scheduler member: its `FORMAT` file and its lock.
+//! The data directory of a store or scheduler member, with its `FORMAT` and `LOCK` files.
 //!
-//! `FORMAT` says what lies in the folder and in which format, so that a process started with other settings, against
-//! another cluster, or by an older program refuses with a sentence instead of reading bytes that it misunderstands.
-//! `LOCK` is held from the first look to the last write, so that two processes never share a folder.
+//! `FORMAT` records the directory's owner and on-disk format version. A process with different
+//! settings, a different cluster or an older binary therefore fails with a clear error instead of
+//! misreading the data. `LOCK` is held from before `FORMAT` is read until after the last write, so
+//! two processes never share a directory.
 //!
-//! Invariant: `FORMAT` is written last. A folder that has it is complete; one that has not was never finished, holds
-//! nothing that anybody was told of, and may be begun again.
+//! Invariant: `FORMAT` is written last. A directory that has it is fully initialized. A directory
+//! without it holds no acknowledged data and can be initialized again.
 //!
-//! docs/formats.md describes the bytes. What lies in the folder beside these two files is the business of others.
+//! docs/formats.md describes the encoding. Other modules manage the remaining files in the
+//! directory.
 
 use std::{
     fmt, io,
@@ -23,26 +25,30 @@ use types::{
 
 use crate::{Error, Kind, Result};
 
-/// The newest format of a data directory that this program knows, and the one it creates. 1: a store without a Raft log,
-/// whose engine is synced for each write. 2: the regions of a store have logs; nothing else differs.
+/// The data directory format that this binary creates, which is the newest one it supports.
+///
+/// - 1: a store has no Raft log and syncs its engine on every write.
+/// - 2: each region has a Raft log. Nothing else differs.
 pub const FORMAT_VERSION: u32 = 2;
 
-/// The oldest format that this program can upgrade.
+/// The oldest format that this binary can upgrade from.
 const OLDEST_FORMAT: u32 = 1;
 
 const FORMAT_FILE: &str = "FORMAT";
 const LOCK_FILE: &str = "LOCK";
 
-/// The first bytes of a `FORMAT` file, in every format for ever.
+/// The magic bytes at the start of a `FORMAT` file. They must never change.
 const MAGIC: &[u8; 8] = b"TINYKV\r\n";
 
-/// The version of the record in `FORMAT`. Its first field is the format version, for ever.
+/// The version of the record in `FORMAT`. In every record version, the first field must be the
+/// format version.
 const RECORD_VERSION: u8 = 1;
 
-/// The engine byte of a scheduler, which has none.
+/// The engine byte written for a scheduler member, which has no engine.
 const NO_ENGINE: u8 = 0xFF;
 
-/// Names that an unfinished creation, or the machine, may leave in a folder without `FORMAT`.
+/// File names allowed in a directory without `FORMAT`. An interrupted initialization or the file
+/// system may have created them.
 const LEFTOVERS: [&str; 9] = [
     LOCK_FILE,
     "FORMAT.tmp",
@@ -55,19 +61,19 @@ const LEFTOVERS: [&str; 9] = [
     "lost+found",
 ];
 
-/// Whose folder it is.
+/// The store or scheduler member that owns a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// A store, with its data in an engine.
+    /// A store, which keeps its data in an engine.
     Store {
-        /// Which store.
+        /// The store ID.
         id: StoreId,
-        /// Which engine.
+        /// The engine that holds the store's data.
         engine: Kind,
     },
-    /// A member of the scheduler.
+    /// A scheduler member.
     Scheduler {
-        /// Which member.
+        /// The member ID.
         id: u64,
     },
 }
@@ -81,34 +87,36 @@ impl fmt::Display for Owner {
     }
 }
 
-/// What `FORMAT` says besides the format.
+/// The identity of a data directory, as recorded in `FORMAT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster that the directory belongs to.
     pub cluster_id: ClusterId,
-    /// Which commands the cluster takes, and how their keys lie on disk.
+    /// The API mode, which determines the commands that the cluster accepts and the on-disk key
+    /// encoding.
     pub api_mode: ApiMode,
-    /// The store or scheduler member.
+    /// The store or scheduler member that owns the directory.
     pub owner: Owner,
 }
 
-/// What a process expects to find. `None`: anything will do, the process takes what is there.
+/// The identity that a process expects its data directory to have. A `None` field matches any
+/// value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expected {
     /// The role of the process.
     pub role: Role,
-    /// The cluster it was told to join.
+    /// The cluster that the process is configured to join.
     pub cluster_id: Option<ClusterId>,
-    /// The API mode it was configured with.
+    /// The API mode that the process is configured with.
     pub api_mode: Option<ApiMode>,
 }
 
-/// The role of a process, as it expects it of a folder.
+/// The role that a process expects its data directory to have been created for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// A store that was configured with this engine.
+    /// A store.
     Store {
-        /// Which engine; `None` takes the one that is there.
+        /// The configured engine, or `None` to use the engine that the directory was created with.
         engine: Option<Kind>,
     },
     /// A scheduler member.
@@ -116,19 +124,20 @@ pub enum Role {
 }
 
 impl Expected {
-    /// Says in which way `found` is not what was expected, and what to do about it.
+    /// Describes how `found` differs from the expected identity and how to fix that. Returns `None`
+    /// if it matches.
     fn refuse(&self, found: &Identity) -> Option<String> {
         match (self.role, found.owner) {
             (Role::Store { .. }, Owner::Store { .. })
             | (Role::Scheduler, Owner::Scheduler { .. }) => {}
             (Role::Store { .. }, Owner::Scheduler { .. }) => {
                 return Some(
-                    "belongs to a scheduler, not to a store: choose another folder".into(),
+                    "belongs to a scheduler, not to a store: choose another directory".into(),
                 );
             }
             (Role::Scheduler, Owner::Store { .. }) => {
                 return Some(
-                    "belongs to a store, not to a scheduler: choose another folder".into(),
+                    "belongs to a store, not to a scheduler: choose another directory".into(),
                 );
             }
         }
@@ -137,16 +146,14 @@ impl Expected {
             && engine != expected
         {
             return Some(format!(
-                "was created with engine {engine}, not {expected}: set storage.engine = \"{engine}\", or choose an \
-                 empty folder"
+                "was created with engine {engine}, not {expected}: set storage.engine = \"{engine}\", or choose an empty directory"
             ));
         }
         if let Some(expected) = self.cluster_id
             && expected != found.cluster_id
         {
             return Some(format!(
-                "belongs to {} of cluster {}, not of cluster {expected}: use the scheduler of cluster {}; if that has \
-                 lost its folder, `tinykv recover scheduler` makes it anew from the stores",
+                "belongs to {} of cluster {}, not of cluster {expected}: use the scheduler of cluster {}; if that scheduler has lost its data, `tinykv recover scheduler` rebuilds it from the stores",
                 found.owner, found.cluster_id, found.cluster_id
             ));
         }
@@ -155,17 +162,16 @@ impl Expected {
         {
             let mode = found.api_mode;
             return Some(format!(
-                "was created with storage.api = \"{mode}\", not \"{expected}\", and the mode of a cluster never \
-                 changes: set storage.api = \"{mode}\", or choose an empty folder"
+                "was created with storage.api = \"{mode}\", not \"{expected}\", and a cluster's API mode cannot be changed: set storage.api = \"{mode}\", or choose an empty directory"
             ));
         }
         None
     }
 }
 
-/// A folder that no other process can open, and whose `FORMAT` was read, but not yet compared with anything.
+/// An exclusively locked data directory whose `FORMAT` has been read but not yet validated.
 ///
-/// Those who must ask somebody for their ids before they can create the folder hold this meanwhile.
+/// A new node holds this while it obtains the IDs that it needs to initialize the directory.
 #[derive(Debug)]
 pub struct LockedDir {
     fs: Arc<dyn Fs>,
@@ -175,11 +181,12 @@ pub struct LockedDir {
 }
 
 impl LockedDir {
-    /// Creates the folder if it is missing, takes its lock and reads `FORMAT` if it is there.
+    /// Creates the directory if it is missing, locks it and reads `FORMAT` if that file exists.
     ///
     /// # Errors
-    /// `Locked`; `Mismatch` for a folder with other people's files, which is not touched; `NewerFormat`; `Corrupt`;
-    /// `Io`.
+    /// Returns `Locked` if another process holds the lock. Returns `Mismatch`, without modifying
+    /// the directory, if it contains unrelated files. Returns `NewerFormat` or `Corrupt` if
+    /// `FORMAT` cannot be decoded, and `Io` on an I/O error.
     pub fn lock(fs: Arc<dyn Fs>, path: &Path) -> Result<LockedDir> {
         refuse_foreign(&*fs, path)?;
         fs.create_dir_all(path).map_err(|error| failed("creation", path, error))?;
@@ -197,25 +204,27 @@ impl LockedDir {
         Ok(LockedDir { fs, path: path.to_owned(), lock, found })
     }
 
-    /// Whether the folder has no `FORMAT` yet: [`create`](LockedDir::create) it, do not [`open`](LockedDir::open) it.
+    /// Returns true if the directory has no `FORMAT` yet. In that case, call
+    /// [`create`](LockedDir::create) instead of [`open`](LockedDir::open).
     pub fn is_new(&self) -> bool {
         self.found.is_none()
     }
 
-    /// The folder.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Declares the folder complete: writes `FORMAT`, durably. Everything else in it must be durable already.
+    /// Marks the directory as initialized by durably writing `FORMAT`. Everything else in the
+    /// directory must already be durable.
     ///
     /// # Errors
-    /// `Mismatch` if it has a `FORMAT` file; `Io`.
+    /// Returns `Mismatch` if `FORMAT` already exists, and `Io` on an I/O error.
     pub fn create(self, identity: Identity) -> Result<DataDir> {
         if let Some((_, found)) = self.found {
             return Err(Error::Mismatch {
                 detail: format!(
-                    "belongs to {} of cluster {} already",
+                    "already belongs to {} of cluster {}",
                     found.owner, found.cluster_id
                 ),
                 path: self.path,
@@ -225,11 +234,11 @@ impl LockedDir {
         Ok(DataDir { path: self.path, identity, _lock: self.lock })
     }
 
-    /// Compares `FORMAT` with what the caller expects. An older format is raised to the newest after that: nothing else has
-    /// to change for it.
+    /// Validates `FORMAT` against `expected`, then upgrades an older format to the current one. The
+    /// upgrade only has to rewrite `FORMAT`.
     ///
     /// # Errors
-    /// `Mismatch` with the remedy, also when there is no `FORMAT`; `Io`.
+    /// Returns `Mismatch` if `FORMAT` is missing or does not match, and `Io` on an I/O error.
     pub fn open(self, expected: &Expected) -> Result<DataDir> {
         let mismatch = |detail: String| Error::Mismatch { path: self.path.clone(), detail };
         let Some((version, identity)) = self.found else {
@@ -251,10 +260,11 @@ fn write_format(fs: &dyn Fs, dir: &Path, identity: &Identity) -> Result<()> {
         .map_err(|error| failed("write", &format_path, error))
 }
 
-/// Whose folder `path` is, by its `FORMAT`; `None` without one, or without the folder. Takes no lock and changes nothing.
+/// Reads the identity of the data directory at `path` without locking or modifying it. Returns
+/// `None` if the directory or its `FORMAT` file does not exist.
 ///
 /// # Errors
-/// `NewerFormat`, `Corrupt`, `Io`.
+/// Returns `NewerFormat` or `Corrupt` if `FORMAT` cannot be decoded, and `Io` on an I/O error.
 pub fn look(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
     let format_path = path.join(FORMAT_FILE);
     let bytes = fs.read(&format_path).map_err(|error| failed("read", &format_path, error))?;
@@ -262,7 +272,7 @@ pub fn look(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
     Ok(found.map(|(_, identity)| identity))
 }
 
-/// The folder of a store or scheduler member, held by this process until it is dropped.
+/// The data directory of a store or scheduler member. It stays locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -271,29 +281,30 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// The folder.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whose folder it is.
+    /// Returns the identity recorded in `FORMAT`.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Compares the directory's identity with what the caller expects.
+    /// Validates the directory's identity against `expected`.
     ///
     /// # Errors
-    /// `Mismatch` with the remedy.
+    /// Returns `Mismatch`, with a remedy in its message, if the identity does not match.
     pub fn check(&self, expected: &Expected) -> Result<()> {
         let mismatch = |detail| Err(Error::Mismatch { path: self.path.clone(), detail });
         expected.refuse(&self.identity).map_or(Ok(()), mismatch)
     }
 
-    /// Durably replaces the API mode in `FORMAT`. A scheduler does this when the first store has chosen the cluster's mode.
+    /// Durably replaces the API mode in `FORMAT`. A scheduler member calls this once the first
+    /// store has chosen the cluster's API mode.
     ///
     /// # Errors
-    /// `Io`.
+    /// Returns `Io` if `FORMAT` cannot be written.
     pub fn set_api_mode(&mut self, fs: &dyn Fs, api_mode: ApiMode) -> Result<()> {
         let identity = Identity { api_mode, ..self.identity };
         write_format(fs, &self.path, &identity)?;
@@ -320,27 +331,28 @@ fn encode(version: u32, identity: &Identity) -> Vec<u8> {
     bytes
 }
 
-/// Reads a `FORMAT` file: the format, and the identity if this program knows the format.
+/// Decodes a `FORMAT` file into its format version and identity. Fails if this binary does not
+/// support the format.
 fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
     let corrupt = |detail: String| Error::Corrupt { path: path.to_owned(), detail };
     let record = bytes
         .strip_prefix(MAGIC)
-        .ok_or_else(|| corrupt("it does not begin as a FORMAT file".into()))?;
+        .ok_or_else(|| corrupt("invalid magic bytes for a FORMAT file".into()))?;
     let (record_version, payload) = match codec::get_record(record) {
         Ok((version, payload, read)) if read == record.len() => (version, payload),
-        Ok((_, _, read)) => return Err(corrupt(format!("{} bytes too many", record.len() - read))),
+        Ok((_, _, read)) => return Err(corrupt(format!("{} unexpected trailing bytes", record.len() - read))),
         Err(error) => return Err(corrupt(error.to_string())),
     };
     let mut fields = Reader::new(payload);
     let invalid = |error: DecodeError| corrupt(error.to_string());
     let version = fields.u32().map_err(invalid)?;
-    // The checksum was right, so a greater number is the truth and not a flipped bit.
+    // The checksum matched, so a higher version is real and not the result of corruption.
     if version > FORMAT_VERSION || record_version > RECORD_VERSION {
         let dir = path.parent().unwrap_or(path).to_owned();
         return Err(Error::NewerFormat { path: dir, found: version, known: FORMAT_VERSION });
     }
     if version < OLDEST_FORMAT {
-        return Err(corrupt(format!("format {version} never existed")));
+        return Err(corrupt(format!("invalid format version {version}")));
     }
     let identity =
         decode_identity(&mut fields).and_then(|identity| fields.finish().map(|()| identity));
@@ -357,12 +369,13 @@ fn decode_identity(fields: &mut Reader<'_>) -> Result<Identity, DecodeError> {
             engine: Kind::from_byte(engine).ok_or(DecodeError::Invalid("engine"))?,
         },
         2 if engine == NO_ENGINE => Owner::Scheduler { id },
-        _ => return Err(DecodeError::Invalid("kind of data directory")),
+        _ => return Err(DecodeError::Invalid("data directory kind")),
     };
     Ok(Identity { cluster_id, api_mode, owner })
 }
 
-/// Refuses a folder that has files and no `FORMAT`, unless they are what an unfinished creation leaves.
+/// Rejects a directory that has files but no `FORMAT`, unless an interrupted initialization could
+/// have left those files.
 fn refuse_foreign(fs: &dyn Fs, path: &Path) -> Result<()> {
     let read_failed = |error| failed("read", path, error);
     if !fs.exists(path).map_err(read_failed)?
@@ -378,7 +391,7 @@ fn refuse_foreign(fs: &dyn Fs, path: &Path) -> Result<()> {
         Some(name) => Err(Error::Mismatch {
             path: path.to_owned(),
             detail: format!(
-                "has no FORMAT file but other files (\"{name}\"): choose an empty folder"
+                "has no FORMAT file but is not empty (found \"{name}\"): choose an empty directory"
             ),
         }),
     }
@@ -391,13 +404,15 @@ fn is_leftover(name: &str) -> bool {
     })
 }
 
-/// Makes the names in the folder durable, and of a new one its own and those of the folders above it. Also if they are not of
-/// today: a process may have died, or a sync of it have failed, between a name and its sync.
+/// Fsyncs the directory, and also its ancestors if it is new. This is needed even if this process
+/// created no entries, because an earlier process may have created one and then crashed or failed
+/// to fsync it.
 fn sync_names(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
     fs.sync_dir(path)?;
     for above in path.ancestors().skip(1).take_while(|_| is_new) {
         match fs.sync_dir(above) {
-            // Where nobody may look or write, nobody has created a folder.
+            // This process cannot have created an entry in a directory that it cannot read or
+            // write.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -414,7 +429,8 @@ fn sync_names(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// What the lock file says about who holds it. It may be empty: the holder writes it after it has the lock.
+/// Returns the lock holder as recorded in the lock file. The file may be empty, because the holder
+/// writes it only after acquiring the lock.
 fn holder(fs: &dyn Fs, lock_path: &Path) -> String {
     let line = fs.read(lock_path).ok().flatten().unwrap_or_default();
     let line = String::from_utf8_lossy(&line);
@@ -476,11 +492,11 @@ mod tests {
             b"TINYKV\r\n".as_slice(),
             &[0, 0, 0, 24],            // length of version and payload
             &[0x44, 0x8f, 0xd0, 0x25], // CRC32C
-            &[1],                      // version of the record
-            &[0, 0, 0, 1],             // format
-            &[1, 1],                   // a store, fjall
-            &[1, 2, 3, 4, 5, 6, 7, 8], // cluster
-            &[0, 0, 0, 0, 0, 0, 0, 4], // store
+            &[1],                      // record version
+            &[0, 0, 0, 1],             // format version
+            &[1, 1],                   // owner kind (store), engine (fjall)
+            &[1, 2, 3, 4, 5, 6, 7, 8], // cluster ID
+            &[0, 0, 0, 0, 0, 0, 0, 4], // store ID
             &[2],                      // API V2
         ]
         .concat();
@@ -510,7 +526,7 @@ mod tests {
         open(&fs, &ANY_STORE).unwrap();
         let again = message(create(&fs, STORE));
         assert!(
-            again.ends_with("belongs to store 4 of cluster 72623859790382856 already"),
+            again.ends_with("already belongs to store 4 of cluster 72623859790382856"),
             "{again}"
         );
     }
@@ -619,7 +635,7 @@ mod tests {
         fs.open(&dir().join("notes.txt")).unwrap();
         let before = sim.operations();
         let refused = message(LockedDir::lock(Arc::clone(&fs), dir()));
-        assert!(refused.contains("(\"notes.txt\"): choose an empty folder"), "{refused}");
+        assert!(refused.contains("(found \"notes.txt\"): choose an empty directory"), "{refused}");
         assert_eq!(sim.operations(), before);
         let not_there = LockedDir::lock(fs, Path::new("/empty")).unwrap().open(&ANY_STORE);
         let not_there = message(not_there);
@@ -638,7 +654,7 @@ mod tests {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
                 let locked = LockedDir::lock(fs, dir()).unwrap();
                 if locked.is_new() {
-                    assert!(!done, "it was created, and is gone");
+                    assert!(!done, "FORMAT was lost after a successful create");
                     unfinished += 1;
                     locked.create(STORE).unwrap();
                 } else {
@@ -649,7 +665,7 @@ mod tests {
                 break;
             }
         }
-        assert!(unfinished > 20, "the crashes came too late to prove anything");
+        assert!(unfinished > 20, "too few crashes interrupted the creation");
     }
 
     #[test]
@@ -661,7 +677,7 @@ mod tests {
                 assert!(2 < failing);
                 break;
             }
-            // The next process finds everything in the machine's memory.
+            // The next process sees all earlier writes through the page cache.
             let locked = LockedDir::lock(Arc::clone(&fs), dir()).unwrap();
             match locked.is_new() {
                 true => drop(locked.create(STORE).unwrap()),

@@ -1,10 +1,10 @@
-//! Removal of a range by engines that can only remove keys.
+//! Range deletion for engines that only support point deletes.
 
 use types::{KeyRange, limits::DELETE_RANGE_BATCH_BYTES};
 
 use crate::{Engine, Family, Result, WriteBatch};
 
-/// Removes every key of `range` that is there now, in batches of a bounded size.
+/// Deletes every key currently in `range`, in batches of bounded size.
 pub(crate) fn by_key<E: Engine + ?Sized>(
     engine: &E,
     family: Family,

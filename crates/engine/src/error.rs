@@ -1,4 +1,4 @@
-//! What can go wrong below the data.
+//! Errors from engines and data directories.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -9,102 +9,106 @@ use crate::{KEY_BYTES_MAX, Kind};
 /// The result of an engine call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What can go wrong in an engine or with a data directory.
+/// An error from an engine or a data directory.
 ///
-/// Cloneable, since one failure is the answer to everything that comes after it.
+/// It implements `Clone` because a poisoned engine reports its first failure to every later caller.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The machine refused an operation.
+    /// An I/O operation failed.
     #[error("{operation} failed for {}: {source}", path.display())]
     Io {
-        /// What was tried, as a noun phrase ("write of the journal").
+        /// The operation that failed, as a noun phrase such as "WAL write".
         operation: &'static str,
-        /// The file or folder.
+        /// The affected file or directory.
         path: PathBuf,
-        /// What the machine said.
+        /// The underlying OS error.
         source: Arc<io::Error>,
     },
-    /// Bytes on disk are not what was written.
-    #[error("{} is damaged: {detail}", path.display())]
+    /// On-disk data is corrupt.
+    #[error("{} is corrupt: {detail}", path.display())]
     Corrupt {
-        /// The file or folder.
+        /// The corrupt file or directory.
         path: PathBuf,
-        /// What does not fit, with the offset where known.
+        /// A description of the corruption, including the offset if it is known.
         detail: String,
     },
-    /// The disk has no room left. Of an engine that is open this is the cause of `Poisoned`: it has filled up in the
-    /// middle of a write. A store stops writing before (`types::limits::DISK_RESERVE_BYTES`).
+    /// The disk is full. If it fills up during a write, the engine returns `Poisoned` with this
+    /// error as the cause. A store normally stops writing before that happens (see
+    /// `types::limits::DISK_RESERVE_BYTES`).
     #[error("no space left for {}", path.display())]
     DiskFull {
         /// The data directory.
         path: PathBuf,
     },
-    /// An earlier failure stopped this engine; only a restart of the store clears it.
+    /// An earlier failure stopped the engine. Only restarting the store clears this error.
     #[error("the engine stopped after a failure: {cause}")]
     Poisoned {
-        /// The first failure.
+        /// The failure that stopped the engine.
         cause: Arc<Error>,
     },
-    /// Another process uses the data directory.
+    /// Another process has locked the data directory.
     #[error("{} is in use by {holder}", path.display())]
     Locked {
         /// The data directory.
         path: PathBuf,
-        /// Who holds it, as far as the lock file tells ("pid 4121").
+        /// The lock holder as recorded in the lock file, such as "pid 4121".
         holder: String,
     },
-    /// The data were written by a newer version.
-    #[error("{} has format {found}, this version reads formats up to {known}", path.display())]
+    /// The data directory has a newer format than this binary supports.
+    #[error("{} has format version {found}, but this binary only supports versions up to {known}", path.display())]
     NewerFormat {
         /// The data directory.
         path: PathBuf,
-        /// Its format.
+        /// The format version of the directory.
         found: u32,
-        /// The newest format known here.
+        /// The newest format version that this binary supports.
         known: u32,
     },
-    /// Something in the data was written by a newer version.
+    /// A record or file was written by a newer version of tinykv.
     #[error("{} was written by a newer version: {detail}", path.display())]
     Newer {
-        /// The file, folder or part of the data.
+        /// The affected file, directory or record.
         path: PathBuf,
-        /// What is not known here.
+        /// A description of the unsupported data.
         detail: String,
     },
-    /// The directory holds something else than was asked for: another engine, cluster, store or API mode.
+    /// The data directory belongs to a different engine, cluster, store or API mode than the
+    /// configured one.
     #[error("{} {detail}", path.display())]
     Mismatch {
         /// The data directory.
         path: PathBuf,
-        /// What it holds and what was asked for ("was created with engine rocksdb, not fjall").
+        /// A description of the mismatch, such as "was created with engine rocksdb, not fjall".
         detail: String,
     },
-    /// A key that no engine takes; nothing of the batch was written.
-    #[error("a key has {len} bytes, it must have 1 to {KEY_BYTES_MAX}")]
+    /// A key is empty or too long. No part of the batch was written.
+    #[error("invalid key length {len}: must be 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength {
-        /// Its bytes.
+        /// The length of the key in bytes.
         len: usize,
     },
-    /// The [`Meter`](crate::Meter) of a read has ended it. Nothing is wrong.
-    #[error("the read was ended before its time")]
+    /// The read exceeded the budget of its [`Meter`](crate::Meter). The engine is unaffected.
+    #[error("the read was interrupted")]
     Interrupted,
-    /// The engine is not part of this program.
+    /// The requested engine was not compiled into this binary.
     #[error(
         "engine {kind} is not part of this build: build with --features {kind}, or choose another engine"
     )]
     NotBuilt {
-        /// Which one.
+        /// The requested engine.
         kind: Kind,
     },
 }
 
-/// Whether a write found no room: a quota that is used up is a full disk to whoever has it.
+/// Returns true if `error` means that the disk is full. An exceeded disk quota counts as a full
+/// disk.
 pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 impl Error {
-    /// Bytes that can't be read, for what `error` says of them: `Newer` or `Corrupt`.
+    /// Converts a decoding error into `Newer` if a newer version wrote the data, and into `Corrupt`
+    /// otherwise.
     pub fn unreadable(path: impl Into<PathBuf>, detail: String, error: &DecodeError) -> Error {
         let path = path.into();
         match error.is_newer() {
@@ -113,7 +117,7 @@ impl Error {
         }
     }
 
-    /// What the caller does next: for most of them, nothing but stop.
+    /// Returns the error class, which tells the caller how to react. Most engine errors are fatal.
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::DiskFull { .. } | Error::Interrupted => ErrorClass::BackOff,
@@ -129,7 +133,7 @@ impl Error {
         }
     }
 
-    /// The row of the catalogue.
+    /// Returns the error's code in the error catalogue.
     pub fn code(&self) -> Code {
         match self {
             Error::Io { .. } => Code::DiskIo,

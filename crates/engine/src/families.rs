@@ -1,4 +1,4 @@
-//! One tree per family.
+//! A set of in-memory trees, one per column family.
 
 use std::ops::{Index, IndexMut};
 
@@ -7,17 +7,17 @@ use crate::{
     tree::{Tree, Value},
 };
 
-/// The trees, by family. Copies cost a pointer each.
+/// Trees indexed by column family. Cloning copies one pointer per tree.
 #[derive(Clone, Debug)]
 pub(crate) struct Families<V>([Tree<V>; Family::ALL.len()]);
 
 impl<V: Value> Families<V> {
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.iter().map(Tree::bytes).sum()
     }
 
-    /// Whether somebody has a copy.
+    /// Returns true if any tree is shared with a clone.
     pub(crate) fn are_shared(&self) -> bool {
         self.0.iter().any(Tree::is_shared)
     }

@@ -1,30 +1,34 @@
-//! The default engine on disk: fjall, an LSM tree in pure Rust.
+//! The default on-disk engine, built on fjall, an LSM tree written in Rust.
 //!
-//! One database per folder, one keyspace per family, one journal for all of them. A write goes to the journal and
-//! the operating system, so that the death of the process loses nothing; [`Engine::sync`] makes the journal
-//! durable.
+//! Each directory holds one database with one fjall keyspace per column family. All keyspaces share
+//! one WAL, which fjall calls the journal. Each write is appended to the journal and handed to the
+//! OS, so a process crash loses nothing. [`Engine::sync`] fsyncs the journal.
 //!
-//! fjall is young. What this file does beyond calling it:
+//! This module works around several limitations of fjall:
 //!
-//! - **Snapshots are published, not taken.** fjall's visible sequence number also advances when a background
-//!   thread installs tables, and can then pass a batch that is half applied. So the snapshot that readers get is
-//!   taken once after every write, while no batch is under way, and handed out until the next one. It costs a
-//!   reader one reference count, and no read waits for a list of tables that is being saved (`view.rs`).
-//! - **Writers wait here, not inside.** fjall waits for its background threads without noticing that they died
-//!   (say, of a full disk). A write that would have to wait does so before it enters fjall, where it sees that.
-//! - **What was flushed leaves the memory**, which fjall puts off until the next memtable is full: a flush ends with one
-//!   of a key that is written again as it is. Who has read meanwhile holds it back until the flush after that.
-//! - **Journals are freed.** fjall keeps one until the tables of each family that it concerns have something newer. Those of
-//!   a family that is written rarely may have merged away to nothing: then there is nothing newer, and all journals stay. So
-//!   above a number of them, and at the end of a flush, every family gets a new table with a key that is written again as it
-//!   is.
-//! - **Merges leave the disk to others**: room on it, and its time (`merges.rs`).
-//! - **A sync that has failed is never taken for a good one** (`syncs.rs`), nor after a restart (`journal.rs`,
-//!   `start.rs`, `rewritten.rs`).
-//! - **Damage is a typed error**, and the first one poisons the engine.
+//! - **Writers publish snapshots.** fjall also advances its visible sequence number when a
+//!   background thread installs SSTs, which can expose a partially applied batch. The engine
+//!   therefore takes a snapshot after each write, while no batch is in flight, and gives it to all
+//!   readers until the next write. A reader only pays for a reference count, and never waits for a
+//!   manifest write (`view.rs`).
+//! - **Write stalls happen outside fjall.** fjall waits for its background threads without noticing
+//!   if they have died, for example on a full disk. A write that would stall waits in this module
+//!   instead, where the failure is detected.
+//! - **Flushed memtables are released promptly.** fjall keeps them until the next memtable fills
+//!   up. Each flush therefore ends with a second, tiny flush of a no-op write. A concurrent reader
+//!   delays the release until the following flush.
+//! - **Old journals are deleted.** fjall keeps a journal until every column family written in it
+//!   has an SST with newer data. If compaction removes all SSTs of a rarely written column family,
+//!   that never happens and journals pile up. When there are too many journals, and at the end of a
+//!   flush, the engine gives every column family a new SST by flushing a no-op write.
+//! - **Compactions are throttled** to leave disk space and bandwidth for other writers
+//!   (`throttle.rs`).
+//! - **A failed fsync is never reported as a success**, either while running (`syncs.rs`) or after
+//!   a restart (`journal.rs`, `startup.rs`, `manifest_repair.rs`).
+//! - **Corruption is returned as a typed error**, and poisons the engine.
 //!
-//! Versions that a compaction has merged away stay on disk while the published snapshot is older, that is until
-//! the next write or flush.
+//! Versions dropped by a compaction stay on disk while the published snapshot predates the
+//! compaction, that is, until the next write or flush.
 
 mod growing;
 mod iter;
@@ -72,52 +76,59 @@ use crate::{
     WriteBatch, error::is_disk_full, load, poison::Poison,
 };
 
-/// fjall's own bound is four memtables that wait to become tables; there it stops without looking at its threads.
+/// Writes stall above this many sealed memtables. It is below fjall's own limit of four, at which
+/// fjall blocks without checking that its threads are alive.
 const SEALED_MEMTABLES_MAX: usize = 2;
 
-/// Likewise: fjall stops at thirty runs of tables that overlap.
+/// Writes stall above this many L0 runs. It is below fjall's own limit of 30, at which fjall blocks
+/// without checking that its threads are alive.
 const RUNS_MAX: usize = 26;
 
-/// fjall merges runs from four on.
+/// The number of L0 runs at which fjall starts a compaction.
 const RUNS_MIN: usize = 4;
 
-/// A key of which is written again what is there, for a new table.
+/// The key used for no-op writes. Rewriting its current value makes a memtable non-empty, so that a
+/// flush produces an SST.
 const REPEATED: &[u8] = &[0];
 
-/// With more journals than this one of the families holds them back: above 512 MiB fjall itself makes tables of what is in
-/// memory and still needs the oldest.
+/// More journals than this indicate that a column family is pinning them. Otherwise they would have
+/// been deleted, because above 512 MiB of journals fjall flushes the memtables that depend on the
+/// oldest one.
 const JOURNALS_MAX: usize = if cfg!(test) { 1 } else { 10 };
 
-/// Bytes of writes between two looks at what merges will need.
+/// The compaction size estimate is refreshed each time this many bytes have been written.
 const LOOK_BYTES: u64 = 8 << 20;
 
-/// How often a writer looks whether the background threads have caught up: fjall tells nobody.
+/// How often a stalled writer polls the background threads' progress. fjall offers no notification.
 const POLL: Duration = Duration::from_millis(1);
 
-/// After so many polls in a row without a merge, a writer concludes that none is about to start.
+/// After this many consecutive polls with no running compaction, a stalled writer assumes that none
+/// is about to start.
 const IDLE_POLLS: u32 = 200;
 
-/// Workers beyond those that may merge at once. fjall's first worker only flushes: it puts requests to merge back into the
-/// queue, and spins on them for as long as all other workers are busy. Spare workers take the requests, and sleep (`merges.rs`).
+/// The number of worker threads beyond the compaction concurrency limit. fjall's first worker only
+/// flushes. It requeues compaction requests, and spins on them while all other workers are busy.
+/// Spare workers take those requests and sleep until they may run (`throttle.rs`).
 const SPARE_WORKERS: usize = 3;
 
-/// The engine.
+/// An [`Engine`] backed by fjall.
 pub struct FjallEngine {
     core: Arc<Core>,
-    /// Writers take turns: publishing needs a moment at which no batch is under way.
+    /// Serializes writers, because a snapshot can only be published while no batch is in flight.
     writing: Mutex<()>,
     published: ArcSwap<FjallSnapshot>,
     samples: Samples,
-    /// With more journals than this they are freed again.
+    /// The journal count above which the engine next tries to free journals.
     journals_allowed: AtomicUsize,
-    /// Bytes of the largest merge that was due when somebody looked.
+    /// The estimated size of the largest pending compaction, as of the last refresh.
     largest_merge: AtomicU64,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
-/// What engine, snapshots and iterators share; the database is closed with the last of them.
+/// State shared by the engine, its snapshots and its iterators. The database closes when the last
+/// of them is dropped.
 struct Core {
     path: PathBuf,
     database: Database,
@@ -125,18 +136,19 @@ struct Core {
     journals: Syncs,
     merges: Arc<Merges>,
     poison: Poison,
-    /// Memory that all memtables together may take.
+    /// The memory limit for all memtables combined.
     memtables_bytes: u64,
 }
 
 impl Drop for Core {
-    /// Closing the database waits for its threads, and those may wait for room.
+    /// Cancels compactions that are waiting for disk space. Closing the database joins its threads,
+    /// so it would otherwise hang.
     fn drop(&mut self) {
         self.merges.close();
     }
 }
 
-/// A view of the database.
+/// A snapshot of the database.
 struct FjallSnapshot {
     view: Arc<View>,
     core: Arc<Core>,
@@ -145,15 +157,16 @@ struct FjallSnapshot {
 impl FjallEngine {
     /// Opens the database in `dir`, creating it if it is missing.
     ///
-    /// Replays the journal. A record that ends in the middle, or has a hole, is dropped with all that follow: nobody was told
-    /// that it is durable. Other damage is refused where fjall can tell it from that.
+    /// This replays the journal. A truncated record or one with a hole is dropped along with all
+    /// later records, since none of them was acknowledged as durable. Other corruption is an error,
+    /// provided that fjall can distinguish it from a torn write.
     pub fn open(dir: &Path, options: &Options) -> Result<FjallEngine> {
         start::prepare(dir)?;
-        // fjall trusts parts of what it reads and panics where they are damaged.
+        // fjall does not validate everything it reads, and can panic on corrupt files.
         let core = catch_unwind(|| Core::open(dir, options)).unwrap_or_else(|_| {
             Err(Error::Corrupt {
                 path: dir.to_owned(),
-                detail: "fjall can't make sense of its files".to_owned(),
+                detail: "fjall panicked while reading its files".to_owned(),
             })
         })?;
         let core = Arc::new(core);
@@ -174,16 +187,16 @@ impl FjallEngine {
     }
 
     fn writing(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().expect("no writer panics")
+        self.writing.lock().expect("write lock poisoned")
     }
 
-    /// Lets new readers see what was written. The caller holds `writing`.
+    /// Publishes a snapshot of all writes so far. The caller must hold `writing`.
     fn publish(&self) {
         let view = Arc::new(View::of(&self.core, Some(&self.published.load().view)));
         self.published.store(Arc::new(FjallSnapshot { view, core: self.core.clone() }));
     }
 
-    /// Returns when fjall will take the batch without waiting for its threads.
+    /// Blocks until fjall can apply the batch without stalling.
     fn wait_for_background(&self, batch: &WriteBatch) -> Result<()> {
         let mut touched = [false; Family::ALL.len()];
         for op in batch.ops() {
@@ -194,17 +207,20 @@ impl FjallEngine {
         touched.try_for_each(|family| self.core.wait_for_background(family))
     }
 
-    /// Has the memtables of these families become tables, in the background. The caller holds `writing`.
+    /// Seals the memtables of the given column families, which starts a background flush. The
+    /// caller must hold `writing`.
     fn rotate(&self, families: &[Family]) -> Result<()> {
-        // Tables are durable at once, and so have to be all batches of which they have something.
+        // An SST is durable as soon as it is installed. To keep batches atomic, every batch with
+        // data in the SST must be durable first.
         self.sync()?;
         families.iter().try_for_each(|family| {
             let rotated = self.core.keyspace(*family).rotate_memtable();
-            rotated.map(drop).map_err(|error| self.core.fail("rotation of a memtable", error))
+            rotated.map(drop).map_err(|error| self.core.fail("memtable rotation", error))
         })
     }
 
-    /// Gives each of these families a new table, in the background. The caller holds `writing`.
+    /// Flushes a no-op write to each given column family, so that each gets a new SST in the
+    /// background. The caller must hold `writing`.
     fn renew(&self, families: &[Family]) -> Result<()> {
         let core = &*self.core;
         for &family in families {
@@ -214,14 +230,15 @@ impl FjallEngine {
                 Some(value) => keyspace.insert(REPEATED, value),
                 None => keyspace.remove(REPEATED),
             };
-            repeated.map_err(|error| core.fail("write of the journal", error))?;
+            repeated.map_err(|error| core.fail("WAL write", error))?;
         }
         core.follow_journal()?;
         self.publish();
         self.rotate(families)
     }
 
-    /// Finds out what merges will need. Waits while tables are taken in, which a caller of [`Engine::headroom`] should not.
+    /// Refreshes the estimate of the largest pending compaction. This blocks while fjall installs
+    /// SSTs, so [`Engine::headroom`] uses the cached estimate instead.
     fn look_at_levels(&self) {
         let largest = self.core.keyspaces.iter().map(|keyspace| {
             let version = ::fjall::AbstractTree::current_version(&keyspace.tree);
@@ -231,7 +248,8 @@ impl FjallEngine {
         self.largest_merge.store(largest.max().unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Sees to it that journals do not pile up. The caller holds `writing`.
+    /// Forces a flush if too many journals have accumulated, so that fjall can delete them. The
+    /// caller must hold `writing`.
     fn free_journals(&self) -> Result<()> {
         let journals = self.core.database.journal_count();
         if journals <= JOURNALS_MAX {
@@ -261,7 +279,7 @@ impl Engine for FjallEngine {
         self.wait_for_background(&batch)?;
         self.bound_memtables()?;
 
-        // `Buffer`: handed to the operating system, so that only the machine's death can lose it.
+        // `Buffer` hands the data to the OS, so that only a machine crash can lose it.
         let mut out = OwnedWriteBatch::with_capacity(core.database.clone(), batch.len())
             .durability(Some(PersistMode::Buffer));
         let (bytes, own) = (batch.bytes() as u64, batch.owner());
@@ -273,7 +291,7 @@ impl Engine for FjallEngine {
                 Op::Delete(family, key) => out.remove(core.keyspace(family), own(key)),
             }
         }
-        out.commit().map_err(|error| core.fail("write of the journal", error))?;
+        out.commit().map_err(|error| core.fail("WAL write", error))?;
         core.follow_journal()?;
         self.publish();
         self.batches.fetch_add(1, Ordering::Relaxed);
@@ -290,7 +308,7 @@ impl Engine for FjallEngine {
         core.check_background()?;
         core.journals
             .sync()
-            .map_err(|error| core.fail("sync of the journal", ::fjall::Error::Io(error)))?;
+            .map_err(|error| core.fail("WAL fsync", ::fjall::Error::Io(error)))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -300,13 +318,13 @@ impl Engine for FjallEngine {
             return Ok(());
         }
         let core = &*self.core;
-        let failed = |error| core.fail("making of a table", error);
+        let failed = |error| core.fail("SST ingestion", error);
         let mut tables = core.keyspace(family).start_ingestion().map_err(failed)?;
         for (key, value) in pairs {
             tables.write(key, value).map_err(failed)?;
         }
         let _turn = self.writing();
-        // The tables are durable at once, and what came before them has to be.
+        // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
         self.sync()?;
         tables.finish().map_err(failed)?;
         self.publish();
@@ -322,7 +340,7 @@ impl Engine for FjallEngine {
         for family in Family::ALL {
             core.wait_until(|| core.keyspace(family).sealed_memtable_count() == 0)?;
         }
-        // The published snapshot holds the memtables that have just become tables.
+        // The published snapshot still pins the flushed memtables, so it has to be replaced.
         let _turn = self.writing();
         self.look_at_levels();
         match core.database.journal_count() {
@@ -338,9 +356,9 @@ impl Engine for FjallEngine {
             crate::merges::check_room(&core.path, core.keyspace(family).disk_space())?;
             core.keyspace(family)
                 .major_compact()
-                .map_err(|error| core.fail("merging of the tables", error))?;
+                .map_err(|error| core.fail("compaction", error))?;
         }
-        // The published snapshot holds the tables from before.
+        // The published snapshot still pins the compaction's input SSTs, so it has to be replaced.
         let _turn = self.writing();
         self.publish();
         Ok(())
@@ -358,20 +376,20 @@ impl Engine for FjallEngine {
     }
 
     fn headroom(&self) -> u64 {
-        // What is in memory will be merged with the rest.
+        // The memtables count too, because they will be flushed and then compacted.
         self.core.database.write_buffer_size() + self.largest_merge.load(Ordering::Relaxed)
     }
 
     fn statistics(&self) -> Statistics {
         let database = &self.core.database;
         let tables: u64 = self.core.keyspaces.iter().map(Keyspace::disk_space).sum();
-        let journal_bytes = journal_bytes(&self.core.path);
+        let wal_bytes = wal_bytes(&self.core.path);
         Statistics {
             batches: self.batches.load(Ordering::Relaxed),
             batch_bytes: self.batch_bytes.load(Ordering::Relaxed),
             syncs: self.syncs.load(Ordering::Relaxed),
-            disk_bytes: tables + journal_bytes,
-            journal_bytes,
+            disk_bytes: tables + wal_bytes,
+            wal_bytes,
             memory_bytes: database.write_buffer_size(),
             cache_bytes: database.cache_size(),
             ..Statistics::default()
@@ -389,7 +407,7 @@ impl Snapshot for FjallSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         if KEY_BYTES_MAX < key.len() {
-            return Ok(None); // never stored, and fjall panics
+            return Ok(None); // such a key cannot exist, and fjall would panic on it
         }
         let found = self.core.read(|| Ok(self.view.get(family, key)?))?;
         Ok(found.map(Bytes::from))
@@ -414,7 +432,7 @@ impl fmt::Debug for FjallSnapshot {
 
 impl Core {
     fn open(dir: &Path, options: &Options) -> Result<Core> {
-        let failed = |error| translate("opening of the engine", dir, error);
+        let failed = |error| translate("engine open", dir, error);
         let merges_max = options.worker_threads.max(1);
         let merges = Merges::new(dir, merges_max);
         let kept = Arc::clone(&merges);
@@ -430,8 +448,8 @@ impl Core {
             .open()
             .map_err(failed)?;
         let create = || {
-            // Block indexes and filters stay in memory, and blocks carry a hash index: a point read is what the
-            // store does most.
+            // Optimize for point reads, the store's most common operation: pin index and filter
+            // blocks in memory, and add a hash index to data blocks.
             KeyspaceCreateOptions::default()
                 .max_memtable_size(options.memtable_bytes)
                 .compaction_strategy(Arc::new(
@@ -456,8 +474,8 @@ impl Core {
         }
         merges.begin(&keyspaces);
         let keyspaces =
-            keyspaces.try_into().unwrap_or_else(|_| unreachable!("one keyspace per family"));
-        // They are durable, but for their names.
+            keyspaces.try_into().unwrap_or_else(|_| unreachable!("expected one keyspace per column family"));
+        // fjall has synced the contents of the keyspaces, but not their directory entries.
         start::sync_keyspaces(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
         let journals = Syncs::new(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
         let (path, poison) = (dir.to_owned(), Poison::default());
@@ -469,43 +487,48 @@ impl Core {
         &self.keyspaces[family as usize]
     }
 
-    /// Stops the engine after `error`.
+    /// Poisons the engine with `error` and returns the error to report to the caller.
     fn fail(&self, operation: &'static str, error: ::fjall::Error) -> Error {
         self.poison.set(translate(operation, &self.path, error))
     }
 
-    /// Reads from tables. Damaged blocks that pass for sound ones make fjall panic here and there.
+    /// Runs a read that may access SSTs, and reports a panic as corruption. fjall can panic on a
+    /// corrupt block that passes its checks.
     fn read<T>(&self, read: impl FnOnce() -> ::fjall::Result<T>) -> Result<T> {
         match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(found)) => Ok(found),
-            Ok(Err(error)) => Err(self.fail("read of a table", error)),
+            Ok(Err(error)) => Err(self.fail("SST read", error)),
             Err(_) => {
-                let detail = "fjall can't make sense of a table".to_owned();
+                let detail = "fjall panicked while reading an SST".to_owned();
                 Err(self.poison.set(Error::Corrupt { path: self.path.clone(), detail }))
             }
         }
     }
 
-    /// Takes note of a journal that fjall has begun, after each write.
+    /// Starts tracking any new journal that fjall has created. Must be called after each write.
     fn follow_journal(&self) -> Result<()> {
         let followed = self.journals.follow();
-        followed.map_err(|error| self.fail("write of the journal", ::fjall::Error::Io(error)))
+        followed.map_err(|error| self.fail("WAL write", ::fjall::Error::Io(error)))
     }
 
-    /// Returns when fjall will take a write to a family without waiting for its threads.
+    /// Blocks until fjall can apply a write to `family` without stalling.
     fn wait_for_background(&self, family: Family) -> Result<()> {
         let keyspace = self.keyspace(family);
         let mut idle_polls = 0;
         self.wait_until(|| {
-            // Only a flush starts merges. If none runs, waiting would never end: the writer goes on to the next flush.
+            // Only a flush triggers compactions. If none is running, the stall would never end, so
+            // let the writer proceed to the next flush.
             idle_polls = if self.database.active_compactions() == 0 { idle_polls + 1 } else { 0 };
             keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX
                 && (self.runs_are_few(family) || IDLE_POLLS < idle_polls)
         })
     }
 
-    /// Whether a family may have one more run of tables that overlap. Who reads them, a merge above all, has a block of each in
-    /// memory, and a large value is a block. Nobody waits for merges that wait for room: writes may be what makes some.
+    /// Returns true if `family` can take another L0 run. Readers, and compactions in particular,
+    /// hold one block of each run in memory, and a large value makes a large block.
+    ///
+    /// The memory limit is ignored while compactions are waiting for disk space, because further
+    /// writes may be what frees that space.
     fn runs_are_few(&self, family: Family) -> bool {
         let version = ::fjall::AbstractTree::current_version(&self.keyspace(family).tree);
         let runs = version.l0().run_count();
@@ -519,19 +542,20 @@ impl Core {
         blocks.sum::<u64>() <= self.memtables_bytes || !self.merges.have_room()
     }
 
-    /// An error if fjall's threads have died. Everything that was written is handed to the operating system.
+    /// Returns an error if fjall's background threads have died. Also hands all buffered writes to
+    /// the OS.
     fn check_background(&self) -> Result<()> {
         let checked = self.database.persist(PersistMode::Buffer);
         checked.map_err(|error| self.fail("background work", error))
     }
 
-    /// Waits for fjall's threads to bring about `done`; an error if they have died.
+    /// Polls until `done` returns true. Returns an error if fjall's background threads die first.
     fn wait_until(&self, mut done: impl FnMut() -> bool) -> Result<()> {
         while !done() {
             self.check_background()?;
             #[expect(
                 clippy::disallowed_methods,
-                reason = "fjall's threads announce nothing that could be waited for"
+                reason = "fjall's threads send no notification to wait on"
             )]
             std::thread::sleep(POLL);
         }
@@ -539,8 +563,9 @@ impl Core {
     }
 }
 
-/// Bytes of the journal files on disk. fjall counts the space that it has reserved without using it.
-fn journal_bytes(dir: &Path) -> u64 {
+/// Returns the disk space used by journal files. fjall's own figure includes preallocated space
+/// that is not in use.
+fn wal_bytes(dir: &Path) -> u64 {
     let Ok(files) = fs::read_dir(dir) else {
         return 0;
     };
@@ -552,14 +577,14 @@ fn journal_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Says in our words what fjall says in its.
+/// Converts a fjall error into an engine error.
 fn translate(operation: &'static str, dir: &Path, error: ::fjall::Error) -> Error {
     use ::fjall::Error as E;
     let path = dir.to_owned();
     match error {
         E::Io(source) | E::Storage(LsmError::Io(source)) => match source.kind() {
             _ if is_disk_full(&source) => Error::DiskFull { path },
-            // What a file that was cut short, or an absurd length in one, looks like to its reader.
+            // A truncated file or a corrupt length field produces these errors.
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
                 Error::Corrupt { path, detail: format!("{operation}: {source}") }
             }
@@ -568,14 +593,14 @@ fn translate(operation: &'static str, dir: &Path, error: ::fjall::Error) -> Erro
         E::Locked => Error::Locked { path, holder: "another process".to_owned() },
         E::InvalidVersion(Some(version)) => Error::Mismatch {
             path,
-            detail: format!("was written by another version of fjall ({version:?})"),
+            detail: format!("was written by an unsupported version of fjall ({version:?})"),
         },
-        // A background thread has failed; it alone knew why, and has logged it.
+        // A background thread failed. fjall logs the cause but does not return it.
         E::Poisoned => Error::Io {
             operation: "background work",
             path,
             source: Arc::new(io::Error::other(
-                "a thread of the engine stopped; the log has its error",
+                "an engine background thread failed; see the log for the cause",
             )),
         },
         other => Error::Corrupt { path, detail: format!("{operation}: {other}") },

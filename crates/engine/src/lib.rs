@@ -1,28 +1,35 @@
-//! Bytes on one machine: ordered maps with atomic batches, snapshots and a durability point.
+//! The local storage engine: ordered key-value maps with atomic write batches, snapshots and
+//! explicit fsync.
 //!
-//! One contract, [`Engine`], and three implementations: memory (tests and simulation; models what a crash may
-//! lose), fjall (the default on disk, pure Rust) and RocksDB (Cargo feature `rocksdb`). The contract suite in
-//! `contract.rs` holds all of them to the same words.
+//! The [`Engine`] trait has three implementations. The memory engine serves tests and simulation,
+//! and models what a crash can lose. fjall is the default on-disk engine and is pure Rust. RocksDB
+//! requires the `rocksdb` Cargo feature. The test suite in `contract/` checks all three against the
+//! contract below.
 //!
 //! # The contract
 //!
-//! 1. **Atomicity.** A [`WriteBatch`] takes effect as a whole over all families, also after a crash.
-//! 2. **Order.** Batches take effect in the order in which [`Engine::write`] was called. After a crash a prefix
-//!    of that order is there, and at least everything that was written before the last [`Engine::sync`] that
-//!    returned began. On disk only the death of the machine is such a crash: a killed process loses nothing, unless
-//!    writes were allowed to wait in memory ([`Options::write_buffer_bytes`]).
-//! 3. **Isolation.** A [`Snapshot`] and its iterators see the batches that were written before it was taken, and
-//!    nothing of later writes, delete-ranges, flushes and compactions.
-//! 4. **Poison.** After a failed write, sync or checksum the engine answers [`Error::Poisoned`] to everything, for
-//!    good. Nothing is retried: after a failed `fsync` the kernel has dropped the pages. A batch whose write failed
-//!    may be there after a restart. What is refused before anything is touched ([`Error::KeyLength`]) poisons nothing.
-//! 5. **Honest iterators.** An I/O error is returned, never taken for the end of the range.
-//! 6. **delete-range** is not atomic: it may be done in several batches, in order with the writes before and after
-//!    it, and doing it again does no harm.
-//! 7. **load** is not atomic either: after a crash any part of the pairs may be there, and with it everything that was
-//!    written before.
+//! 1. **Atomicity.** A [`WriteBatch`] is applied atomically across all column families, even if a
+//!    crash occurs.
+//! 2. **Order.** Batches are applied in the order of the [`Engine::write`] calls. A crash preserves
+//!    a prefix of that order. The prefix includes every batch written before the start of the last
+//!    successful [`Engine::sync`]. An on-disk engine loses unsynced batches only if the machine
+//!    crashes. Killing the process loses nothing, unless the write buffer is enabled
+//!    ([`Options::write_buffer_bytes`]).
+//! 3. **Isolation.** A [`Snapshot`] and its iterators see exactly the batches written before it was
+//!    taken. Later writes, range deletions, flushes and compactions do not affect them.
+//! 4. **Poisoning.** After a failed write, fsync or checksum verification, every call returns
+//!    [`Error::Poisoned`] until the engine is reopened. Nothing is retried, because the kernel
+//!    drops the dirty pages after a failed `fsync`. A batch whose write failed may be present after
+//!    a restart. A batch that fails validation ([`Error::KeyLength`]) modifies nothing and does not
+//!    poison the engine.
+//! 5. **Iterator errors.** An iterator returns I/O errors. It never reports one as the end of the
+//!    range.
+//! 6. **Range deletion** is not atomic. It may be split into several batches, which are ordered
+//!    with respect to earlier and later writes. It is idempotent.
+//! 7. **Bulk loading** is not atomic either. After a crash, any subset of the loaded pairs may be
+//!    present. If any of them is, so is everything written before the load.
 //!
-//! Keys have at most 65,535 bytes and are not empty; values are any bytes, also none.
+//! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
 mod batch;
 #[cfg(feature = "testing")]
@@ -64,35 +71,37 @@ use types::{Bytes, Cf, KeyRange};
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
-/// Longest key that an engine takes. What a user may send is far below (`types::limits`).
+/// The maximum key length that an engine accepts. The limit on user keys is much lower (see
+/// `types::limits`).
 pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
 
-/// Bytes of a version behind a key ([`Snapshot::newest`]).
+/// The length of the version suffix of a versioned key. See [`Snapshot::newest`].
 pub const VERSION_BYTES: usize = 8;
 
-/// Removed keys that a cursor passes at once for who must not be held up ([`Snapshot::iter_briefly`]): they take about as long
-/// as a hundred pairs from tables.
+/// The maximum number of tombstones that a bounded iterator ([`Snapshot::iter_bounded`]) skips in
+/// one move. Skipping this many takes about as long as reading a hundred pairs from SSTs.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 const REMOVED_MAX: usize = 1024;
 
-/// One of the ordered maps of an engine: the column families of the data, and the store's own meta data.
+/// A column family of an engine. Three hold user data and one holds the store's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// [`Cf::Default`].
+    /// The data column family [`Cf::Default`].
     Default,
-    /// [`Cf::Lock`].
+    /// The data column family [`Cf::Lock`].
     Lock,
-    /// [`Cf::Write`].
+    /// The data column family [`Cf::Write`].
     Write,
-    /// The store's own state: identity, regions, applied indexes. Written in the same batches as the data.
+    /// Store metadata: the store's identity, its regions and their applied indexes. It is written
+    /// in the same batches as the data.
     Meta,
 }
 
 impl Family {
-    /// All of them, in the order in which they are stored.
+    /// All column families, in storage order.
     pub const ALL: [Family; 4] = [Family::Default, Family::Lock, Family::Write, Family::Meta];
 
-    /// The name on disk.
+    /// Returns the on-disk name of the column family.
     pub fn name(self) -> &'static str {
         match self {
             Family::Default => Cf::Default.name(),
@@ -113,110 +122,126 @@ impl From<Cf> for Family {
     }
 }
 
-/// An engine. The module documentation is its contract. Calls block; callers own the threads.
+/// A storage engine. The crate documentation defines its contract. All methods block the calling
+/// thread.
 pub trait Engine: fmt::Debug + Send + Sync {
-    /// A view of everything written so far. Cheap; keeping one alive keeps old versions on disk.
+    /// Returns a snapshot of all writes so far. Taking a snapshot is cheap, but holding one keeps
+    /// obsolete versions on disk.
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>>;
 
-    /// Applies a batch. When this returns the batch is visible to new snapshots, and not yet durable.
+    /// Applies a batch. On return, the batch is visible to new snapshots but is not yet durable.
     fn write(&self, batch: WriteBatch) -> Result<()>;
 
-    /// Returns once every batch whose write returned before this call is durable.
+    /// Blocks until every batch whose write returned before this call is durable.
     fn sync(&self) -> Result<()>;
 
-    /// Removes every key of `range` (contract point 6). Not yet durable when it returns.
+    /// Deletes every key in `range` (contract point 6). The deletion is not yet durable on return.
     fn delete_range(&self, family: Family, range: &KeyRange) -> Result<()> {
         delete_range::by_key(self, family, range)
     }
 
-    /// Takes many new pairs, in the order of their keys, for less than it costs to write them. The family has no key from
-    /// the first to the last of them, and nobody writes one meanwhile (contract point 7). Not yet durable when it returns.
+    /// Bulk-loads pairs sorted by key, which is cheaper than writing them in batches (contract
+    /// point 7). The pairs are not yet durable on return.
+    ///
+    /// The column family must have no keys between the first and last loaded key, and that range
+    /// must not be written concurrently.
     ///
     /// # Panics
-    /// May panic if the keys are not in order.
+    /// May panic if the keys are not sorted.
     fn load(&self, family: Family, pairs: &mut Pairs<'_>) -> Result<()> {
         load::write(self, family, pairs, usize::MAX).map(drop)
     }
 
-    /// Moves everything written so far from memory into tables, and returns when that is durable.
+    /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
     fn flush(&self) -> Result<()>;
 
-    /// Merges everything written so far, so that what was deleted or overwritten takes no space any more, unless a
-    /// snapshot has it. Reads and writes all data once; others read and write meanwhile.
+    /// Runs a full compaction, which reclaims the space of deleted and overwritten values that no
+    /// snapshot references. It rewrites all data once, without blocking concurrent reads and
+    /// writes.
     fn compact(&self) -> Result<()>;
 
-    /// About how many bytes the keys and values of `range` take. Off by the size of what is in memory at most.
+    /// Returns the approximate size in bytes of the keys and values in `range`. The error is at
+    /// most the size of the data still in memory.
     fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64>;
 
-    /// A key that halves `range` by size, roughly; `None` if there are fewer than two keys.
-    /// Lies strictly inside: greater than the first key of the range that exists.
+    /// Returns a key that splits `range` into two halves of roughly equal size, or `None` if the
+    /// range has fewer than two keys. The result is always greater than the first key in the range.
     fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>>;
 
-    /// Bytes of the disk that the engine needs for its own work, beside what it has there: for tables of what is in memory,
-    /// and for the largest merge that it has before it. Who writes leaves them free, or merges wait and nothing frees space
-    /// any more.
+    /// Returns the free disk space in bytes that the engine needs to flush its memtables and run
+    /// its largest pending compaction. Writers must leave this much free. Otherwise compactions
+    /// stall and no space can be reclaimed.
     fn headroom(&self) -> u64 {
         0
     }
 
-    /// The disk has little room: frees soon, in the background, what nobody needs any more.
+    /// Asks the engine to reclaim the space of obsolete data in the background. Called when the
+    /// disk is nearly full.
     fn make_room(&self) {}
 
-    /// What the engine did and holds.
+    /// Returns the engine's counters and current sizes.
     fn statistics(&self) -> Statistics;
 }
 
-/// A view of an engine that never changes. It keeps the engine's files open: an engine is closed when its last
-/// handle, snapshot and iterator are gone.
+/// An immutable point-in-time view of an engine. A snapshot keeps the engine's files open. The
+/// engine closes when its last handle, snapshot and iterator have been dropped.
 pub trait Snapshot: fmt::Debug + Send + Sync {
-    /// The value of `key`.
+    /// Returns the value of `key`, if it exists.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Announces gets of `keys`, so that a cache can load their rows side by side. It changes no result and reads no disk.
-    #[expect(unused_variables, reason = "it is for caches")]
+    /// Hints that `keys` are about to be read, so that a cache can prefetch their rows in parallel.
+    /// This does no disk I/O and does not affect any result.
+    #[expect(unused_variables, reason = "only implementations with a cache use the arguments")]
     fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {}
 
-    /// Of all pairs in [`Family::Write`] whose keys are `key` with [`VERSION_BYTES`] behind it the first: these bytes, as a
-    /// big-endian number, and the value. Whoever counts versions backwards finds the newest one.
+    /// Returns the version and value of the first entry in [`ColumnFamily::Write`] whose key is
+    /// `key` plus a suffix of [`VERSION_BYTES`] bytes. The version is that suffix, read as a
+    /// big-endian integer. Callers encode versions in descending order, so the first entry is the
+    /// newest.
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         newest::find(key, |family, range| self.iter(family, range))
     }
 
-    /// The value to which `version` of `key` refers, the one that [`newest`](Snapshot::newest) told: what [`Family::Default`]
-    /// has under `key` with `value_version` behind it. Who writes leaves it as it is for as long as that version is the
-    /// newest, so that caches may keep the two together.
-    #[expect(unused_variables, reason = "it is for caches")]
+    /// Returns the value that `version` of `key` refers to, where `version` was returned by
+    /// [`newest`](Snapshot::newest). The value is stored in [`ColumnFamily::Default`] under `key`
+    /// with the suffix `value_version`.
+    ///
+    /// Writers must not modify the value while `version` is the newest version. This allows caches
+    /// to store the two together.
+    #[expect(unused_variables, reason = "only implementations with a cache use the version")]
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
         self.get(Family::Default, &versioned(key, value_version))
     }
 
-    /// A cursor over the keys of `range`, in front of the first one: not valid before the first seek.
+    /// Returns an iterator over `range`. The iterator is invalid until the first seek.
     fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>>;
 
-    /// Like [`iter`](Snapshot::iter), for somebody who must not be held up. Keys that were removed may still be stored, in long rows,
-    /// and a cursor passes them without a word. Where an engine can see to that, this one fails with [`Error::Interrupted`] rather
-    /// than pass very many at once.
+    /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator
+    /// silently skips tombstones, which is slow if there is a long run of them. If the engine
+    /// supports it, this iterator returns [`Error::Interrupted`] instead of skipping a long run.
     fn iter_briefly(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(family, range)
     }
 
-    /// Like [`iter`](Snapshot::iter), for a walk over much that is read once: caches keep what they have where the engine
-    /// can see to that.
+    /// Like [`iter`](Snapshot::iter), but for large one-off scans. If the engine supports it, the
+    /// scan does not evict cached data.
     fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(family, range)
     }
 
-    /// Says that `bytes` of what was read stay, in an answer that grows. Whoever meters the read may end it.
-    #[expect(unused_variables, reason = "it is for meters")]
+    /// Records that `bytes` of the data read were added to a response. A metered snapshot may
+    /// interrupt the read if the response grows too large.
+    #[expect(unused_variables, reason = "only metered snapshots use the size")]
     fn keep(&self, bytes: usize) -> Result<()> {
         Ok(())
     }
 }
 
-/// A cursor over the keys of a range of a snapshot, which it keeps alive.
+/// An iterator over a key range of a snapshot. It keeps the snapshot alive.
 ///
-/// Every move returns whether there is a current pair afterwards. A cursor that has run off either end is not valid
-/// until the next seek. Seeks outside of the range stop at its bounds.
+/// Each positioning method returns whether the iterator is valid afterwards. An iterator that moves
+/// past either end of the range is invalid until the next seek. Seek keys outside the range are
+/// clamped to its bounds.
 pub trait Iter: Send {
     /// Moves to the first key at or after `key`.
     fn seek(&mut self, key: &[u8]) -> Result<bool>;
@@ -230,60 +255,60 @@ pub trait Iter: Send {
     /// Moves to the last key of the range.
     fn seek_to_last(&mut self) -> Result<bool>;
 
-    /// Moves to the next key. Must be valid.
+    /// Moves to the next key. The iterator must be valid.
     fn next(&mut self) -> Result<bool>;
 
-    /// Moves to the key before. Must be valid.
+    /// Moves to the previous key. The iterator must be valid.
     fn prev(&mut self) -> Result<bool>;
 
-    /// Whether there is a current pair.
+    /// Returns true if the iterator is positioned at a pair.
     fn valid(&self) -> bool;
 
-    /// The current key. Must be valid.
+    /// Returns the current key. The iterator must be valid.
     fn key(&self) -> &[u8];
 
-    /// The current value. Must be valid.
+    /// Returns the current value. The iterator must be valid.
     fn value(&self) -> &[u8];
 
-    /// The current key, shared instead of copied where the engine can.
+    /// Returns the current key as `Bytes`, without copying if the engine supports that.
     fn key_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.key())
     }
 
-    /// The current value, shared instead of copied where the engine can.
+    /// Returns the current value as `Bytes`, without copying if the engine supports that.
     fn value_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.value())
     }
 }
 
-/// What an engine did since it was opened, and what it holds.
+/// An engine's current sizes, and its counters since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Batches applied.
+    /// The number of batches applied.
     pub batches: u64,
-    /// Bytes of keys and values in them.
+    /// The total size of the keys and values in the applied batches.
     pub batch_bytes: u64,
-    /// Calls of [`Engine::sync`] that reached the disk.
+    /// The number of [`Engine::sync`] calls that reached the disk.
     pub syncs: u64,
-    /// Bytes in files, the journal included.
+    /// The total size of the engine's files, including the WAL.
     pub disk_bytes: u64,
-    /// Those of the journal.
-    pub journal_bytes: u64,
-    /// Bytes in memtables.
+    /// The size of the WAL files.
+    pub wal_bytes: u64,
+    /// The size of the memtables.
     pub memory_bytes: u64,
-    /// Bytes in caches.
+    /// The memory used by caches.
     pub cache_bytes: u64,
-    /// Writes that found the write buffer full.
+    /// Write stalls caused by a full write buffer.
     pub stalls: Stalls,
 }
 
-/// Writes that had to wait because the engine was behind.
+/// Statistics on write stalls, which occur when the engine cannot keep up with writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stalls {
-    /// How many there were.
+    /// The number of stalled writes.
     pub count: u64,
-    /// How long they waited in all.
+    /// The total time that writes spent stalled.
     pub total: Duration,
-    /// The longest wait.
+    /// The duration of the longest stall.
     pub longest: Duration,
 }

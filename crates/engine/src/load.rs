@@ -1,17 +1,20 @@
-//! Many new pairs at once: the first ones are written like any others, and tables are made of the rest.
+//! Bulk loading. The first pairs are written in ordinary batches, and on-disk engines ingest the
+//! rest as SSTs.
 
 use types::{Bytes, limits};
 
 use crate::{Engine, Family, Result, WriteBatch};
 
-/// Pairs in the order of their keys.
+/// An iterator over key-value pairs in key order.
 pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 
-/// Of fewer bytes no table is made: many small ones make reads slow.
+/// A bulk load only creates SSTs after writing this many bytes in batches, because many small SSTs
+/// slow down reads.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 pub(crate) const TABLE_BYTES_MIN: usize = 8 << 20;
 
-/// Writes pairs in batches until they had about `most` bytes. Returns whether there are no more.
+/// Writes pairs in batches until about `max_bytes` have been written. Returns true if `pairs` is
+/// exhausted.
 pub(crate) fn write<E: Engine + ?Sized>(
     engine: &E,
     family: Family,

@@ -1,14 +1,16 @@
-//! The engine that keeps nothing: for tests, simulation and `--memory`.
+//! A non-persistent engine for tests, simulation and `--memory`.
 //!
-//! Every family is a tree (`tree.rs`) whose copies cost one pointer. A write changes the current trees and then
-//! publishes copies of them in one step; a snapshot is what was published last. Readers thus never wait for a
-//! writer and never see half a batch.
+//! Each column family is a copy-on-write tree (`tree.rs`) that is cloned by copying one pointer. A
+//! write updates the current trees and then atomically publishes clones of them. A snapshot is the
+//! most recently published set of trees. Readers therefore never wait for a writer and never see a
+//! partial batch.
 //!
-//! With a journal ([`MemoryEngine::with_journal`]) the engine also models a disk: it remembers the trees as they
-//! were at the last sync and the batches since, and [`MemoryEngine::crash`] returns an engine that holds any prefix
-//! of those, as contract points 1 and 2 allow. Failures of writes, syncs and reads can be ordered.
+//! With a journal ([`MemoryEngine::with_journal`]), the engine also models a disk. It keeps the
+//! trees as of the last sync and the batches written since. [`MemoryEngine::crash`] returns an
+//! engine with a random prefix of those batches, as contract points 1 and 2 allow. Tests can also
+//! inject write, sync and read failures.
 //!
-//! No threads, clocks or randomness of its own: the same calls give the same engine.
+//! The engine is deterministic. It has no threads, clocks or randomness of its own.
 
 use std::{
     fmt, io,
@@ -33,21 +35,21 @@ use crate::{
     tree::{Cursor, Entry},
 };
 
-/// Keys that a delete-range removes per batch. A crash may come between two of them; small, so that it does in
-/// tests whose ranges are small.
+/// The number of keys that a range deletion removes per batch. It is small so that simulated
+/// crashes can interrupt the deletion of even a small range.
 const DELETE_RANGE_KEYS: usize = 64;
 
-/// Bytes of rows that are kept by engines that can be crashed: few, so that rows come and go.
+/// The row cache size of engines with a journal. It is small so that tests exercise eviction.
 const ROWS_OF_TESTS: u64 = 64 << 10;
 
-/// The engine. Clones are handles to the same data.
+/// An in-memory [`Engine`]. Clones share the same data.
 #[derive(Clone)]
 pub struct MemoryEngine {
     shared: Arc<Shared>,
     published: Arc<ArcSwap<MemorySnapshot>>,
 }
 
-/// What engine and snapshots share.
+/// State shared by the engine and its snapshots.
 #[derive(Default)]
 struct Shared {
     writer: Mutex<Writer>,
@@ -59,60 +61,61 @@ struct Shared {
     syncs: AtomicU64,
 }
 
-/// What writers take turns on.
+/// State protected by the writer lock.
 #[derive(Default)]
 struct Writer {
     families: Families<Bytes>,
-    /// Of the last batch, and of the snapshot that shows it.
+    /// The sequence number of the last batch, and of the snapshot that first includes it.
     number: u64,
     journal: Option<Journal>,
     fail_write: Option<io::ErrorKind>,
     fail_sync: Option<io::ErrorKind>,
 }
 
-/// What a crash may leave.
+/// The state needed to simulate a crash.
 struct Journal {
-    /// Everything up to the last sync.
+    /// The data as of the last sync.
     synced: Families<Bytes>,
-    /// The batches since, in order.
+    /// The batches written since the last sync, in order.
     unsynced: Vec<WriteBatch>,
 }
 
-/// A view of the engine.
+/// A snapshot of a memory engine.
 struct MemorySnapshot {
     families: Families<Bytes>,
     number: u64,
     shared: Arc<Shared>,
 }
 
-/// A cursor: a position in a tree that never changes.
+/// An iterator over a snapshot's immutable tree.
 struct MemoryIter {
     cursor: Cursor<Bytes>,
     shared: Arc<Shared>,
 }
 
 impl MemoryEngine {
-    /// An empty engine that remembers no history: it can't be crashed, and takes no memory beside its data.
+    /// Creates an empty engine with no journal. It cannot simulate crashes, and uses memory only
+    /// for its data.
     pub fn new() -> MemoryEngine {
         MemoryEngine::with_row_cache(0)
     }
 
-    /// Like [`new`](MemoryEngine::new), with up to `bytes` of copies of what was read lately: finding a key in a
-    /// large tree costs a few microseconds.
+    /// Like [`new`](MemoryEngine::new), but with a row cache of up to `bytes`. The cache saves the
+    /// few microseconds that a lookup in a large tree takes.
     pub fn with_row_cache(bytes: u64) -> MemoryEngine {
         MemoryEngine::from_families(Families::default(), None, RowCache::new(bytes))
     }
 
-    /// An empty engine that can be crashed. Every sync forgets the batches before it.
+    /// Creates an empty engine that can simulate crashes. It keeps each batch until the next sync.
     pub fn with_journal() -> MemoryEngine {
         MemoryEngine::restarted(Families::default())
     }
 
-    /// The engine as it may be found after a crash now: everything that was synced and any number of the batches
-    /// that were written since, in order. A delete-range may be cut between two of its batches. This engine stays
-    /// as it is.
+    /// Simulates a crash and returns the recovered engine, leaving `self` unchanged. The result has
+    /// all synced data and a random prefix of the unsynced batches. A range deletion may be only
+    /// partially applied.
     ///
-    /// An engine without a journal is found empty.
+    /// If the engine has no journal, the result is empty.
     pub fn crash(&self, rng: &mut Rng) -> MemoryEngine {
         let writer = self.shared.writer();
         let Some(journal) = &writer.journal else { return MemoryEngine::new() };
@@ -124,29 +127,30 @@ impl MemoryEngine {
         MemoryEngine::restarted(families)
     }
 
-    /// Batches that a crash may lose.
+    /// Returns the number of batches that a crash could lose.
     pub fn unsynced(&self) -> usize {
         self.shared.writer().journal.as_ref().map_or(0, |journal| journal.unsynced.len())
     }
 
-    /// Lets the next write fail, and thereby everything after it.
+    /// Makes the next write fail, which poisons the engine.
     pub fn fail_next_write(&self, kind: io::ErrorKind) {
         self.shared.writer().fail_write = Some(kind);
     }
 
-    /// Lets the next sync fail, and thereby everything after it. What it was to make durable may be lost or not.
+    /// Makes the next sync fail, which poisons the engine. The unsynced batches may or may not
+    /// survive a crash.
     pub fn fail_next_sync(&self, kind: io::ErrorKind) {
         self.shared.writer().fail_sync = Some(kind);
     }
 
-    /// Lets the next read of a key or move of a cursor find damaged bytes, and everything after it fail.
+    /// Makes the next point read or iterator move report corruption, which poisons the engine.
     pub fn corrupt_next_read(&self) {
         self.shared.corrupt_read.store(true, Ordering::Relaxed);
     }
 
     fn restarted(families: Families<Bytes>) -> MemoryEngine {
         let journal = Journal { synced: families.clone(), unsynced: Vec::new() };
-        // Whoever tests what a crash leaves wants to see what a cache does, too.
+        // Enable the row cache so that crash tests exercise it too.
         MemoryEngine::from_families(families, Some(journal), RowCache::new(ROWS_OF_TESTS))
     }
 
@@ -171,7 +175,7 @@ impl MemoryEngine {
         }));
     }
 
-    /// Applies a batch and journals it; does not publish.
+    /// Applies a batch and appends it to the journal, without publishing a snapshot.
     fn apply(&self, writer: &mut Writer, batch: WriteBatch) -> Result<()> {
         if let Some(kind) = writer.fail_write.take() {
             return Err(self.shared.poison.set(injected("write", kind)));
@@ -270,7 +274,7 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// There is nothing to merge.
+    /// Only flushes, because the trees need no compaction.
     fn compact(&self) -> Result<()> {
         self.flush()
     }
@@ -287,8 +291,9 @@ impl Engine for MemoryEngine {
         let tree = &snapshot.families[family];
         let Some(first) = tree.first_in(range) else { return Ok(None) };
         let (start, end) = tree.span(range);
-        let middle = tree.at_byte(start + (end - start) / 2).expect("a range with a key has bytes");
-        // The first key may be more than half of the range; the one after it is as near as it gets.
+        let middle = tree.at_byte(start + (end - start) / 2).expect("a non-empty range must have a non-zero size");
+        // The first pair may make up more than half of the range. It cannot be the middle key, so
+        // use the next one.
         let middle =
             if middle.entry().key == first.entry().key { middle.next(tree) } else { Some(middle) };
         Ok(middle.map(|middle| middle.entry().key.clone()).filter(|key| range.contains(key)))
@@ -353,7 +358,7 @@ impl MemoryIter {
     }
 
     fn current(&self) -> &Entry<Bytes> {
-        self.cursor.entry().expect("the cursor is valid")
+        self.cursor.entry().expect("iterator must be valid")
     }
 }
 
@@ -405,18 +410,18 @@ impl Iter for MemoryIter {
 
 impl Shared {
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().expect("no writer panics")
+        self.writer.lock().expect("writer lock poisoned")
     }
 
     fn check_read(&self) -> Result<()> {
         self.poison.check()?;
-        // A plain load first: the swap would make every reader write to one cache line.
+        // Load before swapping, so that readers do not all write to the same cache line.
         if self.corrupt_read.load(Ordering::Relaxed)
             && self.corrupt_read.swap(false, Ordering::Relaxed)
         {
             let damage = Error::Corrupt {
                 path: PathBuf::from("memory"),
-                detail: "damage was injected".to_owned(),
+                detail: "injected corruption".to_owned(),
             };
             return Err(self.poison.set(damage));
         }
@@ -440,7 +445,7 @@ fn injected(operation: &'static str, kind: io::ErrorKind) -> Error {
         kind => Error::Io {
             operation,
             path,
-            source: Arc::new(io::Error::new(kind, "this failure was injected")),
+            source: Arc::new(io::Error::new(kind, "injected failure")),
         },
     }
 }
@@ -480,7 +485,7 @@ mod tests {
             assert_eq!(found, ["a", "b", "c", "d"][..found.len()]);
             seen[found.len()] += 1;
         }
-        assert_eq!(seen[0], 0, "what was synced is there");
+        assert_eq!(seen[0], 0, "a crash lost synced data");
         assert!(seen[1..].iter().all(|n| 20 < *n), "{seen:?}");
     }
 

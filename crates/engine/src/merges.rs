@@ -1,8 +1,9 @@
-//! How much of the disk merges take while they run.
+//! Estimates of the temporary disk space that compactions need.
 //!
-//! A merge writes all of its output before its input goes. Both engines merge alike: what was flushed goes down as a whole,
-//! with what overlaps it in the first level below that has anything; from there on a table at a time, with about ten that it
-//! overlaps.
+//! A compaction writes all of its output before it deletes its input. Both on-disk engines use
+//! levelled compaction. All of L0 is compacted at once with the overlapping SSTs of the base level,
+//! which is the first non-empty level below L0. Deeper levels are compacted one SST at a time, with
+//! the roughly ten SSTs that it overlaps in the next level.
 
 use std::path::Path;
 
@@ -11,16 +12,18 @@ use types::limits;
 
 use crate::{Error, Result};
 
-/// Bytes of a table.
+/// The target size of an SST.
 const TABLE: u64 = 64 << 20;
 
-/// Bytes up to which the first level below grows, and a table that may be too many.
+/// The maximum size of the base level: its target size plus one excess SST.
 const FIRST_LEVEL: u64 = 5 * TABLE;
 
-/// Bytes of a table, of those that it overlaps in a level that is ten times as large, and of one more at each end.
+/// The input size of a compaction below the base level: one SST, the ten that it overlaps in the
+/// next level, and one more at each end.
 const TABLE_AND_BELOW: u64 = 13 * TABLE;
 
-/// About the bytes of the largest merge that a tree has before it, whose levels have these bytes, the newest first.
+/// Estimates the size of the largest pending compaction of an LSM tree. `levels` holds the size of
+/// each level, starting with L0.
 pub(crate) fn largest(levels: &[u64]) -> u64 {
     let Some((flushed, below)) = levels.split_first() else { return 0 };
     let mut filled = below.iter().copied().filter(|bytes| 0 < *bytes);
@@ -32,8 +35,8 @@ pub(crate) fn largest(levels: &[u64]) -> u64 {
     (flushed + first.min(FIRST_LEVEL)).max(deeper)
 }
 
-/// Refuses to merge all `bytes` of a family at once if the disk under `dir` has no room for them: they are written
-/// again before they go.
+/// Returns `DiskFull` if the disk that holds `dir` lacks the space for a full compaction of `bytes`
+/// of data. The output is written before the input is deleted.
 pub(crate) fn check_room(dir: &Path, bytes: u64) -> Result<()> {
     let (capacity, available) = disk_space(dir);
     if 0 < capacity && available < bytes + limits::DISK_MERGE_RESERVE_BYTES {
@@ -54,7 +57,7 @@ mod tests {
             (&[0, 0, 0], 0),
             (&[100, 0, 30], 130),
             (&[100, 0, 200, 300], 500),
-            // Everything below is in one level, which is too large to be the first one.
+            // All data below L0 is in a single level that exceeds the base level size.
             (&[100, 0, 0, 5_000], 420),
             (&[100, 0, 256, 2_000], 832),
         ];

@@ -1,4 +1,5 @@
-//! Snapshots on which work is counted: for reads that must be short, and for long ones that somebody may end.
+//! Metered snapshots, which count the work done by a read. They enforce a fixed budget on short
+//! reads and let the caller cancel long ones.
 
 use std::{
     fmt,
@@ -12,33 +13,35 @@ use types::{Bytes, KeyRange};
 
 use crate::{Error, Family, Iter, Result, Snapshot};
 
-/// What a search costs, and a look at a single key, in steps of a cursor.
+/// The costs of a seek and of a point read, in iterator steps.
 const SEEK: u64 = 8;
 const GET: u64 = 4;
 
-/// So many bytes cost as much as a step.
+/// Reading this many value bytes costs as much as one iterator step.
 const STEP_BYTES: u64 = 4 << 10;
 
-/// What each thing that stays in an answer takes beside its own bytes: its place in a list or two.
+/// The memory overhead of each item in a response, which covers its slot in one or two vectors.
 const PLACE_BYTES: usize = 128;
 
-/// How far a read may go, and how large its answer may get. The unit of work is a step of a cursor from one small pair to the
-/// next, about a quarter of a microsecond.
+/// Limits the work that a read may do and the size of its response. The unit of work is one
+/// iterator step over a small pair, which takes about a quarter of a microsecond.
 pub struct Meter {
-    /// Written by the thread that reads, and by no other at the same time.
+    /// The remaining budget in steps. Only the thread that is running the read updates it.
     left: AtomicU64,
-    /// `None`: the read must be short.
+    /// Returns additional budget. `None` if the budget is fixed.
     more: Option<Box<dyn Fn() -> u64 + Send + Sync>>,
-    /// Bytes that stay.
+    /// The size of the response so far.
     kept: AtomicUsize,
     has_room: Box<dyn Fn(usize) -> bool + Send + Sync>,
 }
 
 impl Meter {
-    /// For a read that must be short: it may do `steps`. Then it ends with [`Error::Interrupted`], and also where it would have to
-    /// pass very many removed keys.
+    /// Creates a meter for a short read with a fixed budget of `steps`. The read fails with
+    /// [`Error::Interrupted`] if it exceeds the budget or would have to skip a long run of
+    /// tombstones.
     ///
-    /// `has_room` is told how many bytes the answer has whenever it grows, and says whether it may.
+    /// Whenever the response grows, `may_grow` is called with the new size and returns whether that
+    /// size is allowed.
     pub fn brief(
         steps: u64,
         has_room: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -48,8 +51,9 @@ impl Meter {
         Arc::new(Meter { left, more: None, kept, has_room })
     }
 
-    /// For a read that may be long: every now and then `more` is asked how many steps it may do. None: it ends with
-    /// [`Error::Interrupted`]. `has_room` is as for a short one.
+    /// Creates a meter for a long read. Whenever the budget runs out, `refill` is called and
+    /// returns a new budget in steps. If it returns 0, the read fails with [`Error::Interrupted`].
+    /// `may_grow` limits the response size as in [`bounded`](Meter::bounded).
     pub fn patient(
         more: impl Fn() -> u64 + Send + Sync + 'static,
         has_room: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -58,7 +62,7 @@ impl Meter {
         Arc::new(Meter { left, more: Some(Box::new(more)), kept, has_room })
     }
 
-    /// The same moment, read by this meter.
+    /// Wraps `snapshot` so that its reads are charged to this meter.
     pub fn over(self: &Arc<Meter>, snapshot: Arc<dyn Snapshot>) -> Arc<dyn Snapshot> {
         Arc::new(Metered { snapshot, meter: Arc::clone(self) })
     }
@@ -140,7 +144,7 @@ struct MeteredIter {
 }
 
 impl MeteredIter {
-    /// Pays for a move.
+    /// Charges the meter for an iterator move.
     fn moved(&self, steps: u64, is_there: bool) -> Result<bool> {
         self.meter.spend(steps, if is_there { self.iter.value().len() } else { 0 })?;
         Ok(is_there)
@@ -204,7 +208,7 @@ mod tests {
     use super::*;
     use crate::{Engine, MemoryEngine, WriteBatch};
 
-    /// An engine with a hundred keys, of which the last has a long value.
+    /// Returns a snapshot with 100 keys. The last key has a large value.
     fn snapshot() -> Arc<dyn Snapshot> {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::new();
@@ -216,7 +220,7 @@ mod tests {
         engine.snapshot().unwrap()
     }
 
-    /// How many pairs are found before the read is ended; all, if it is not.
+    /// Returns the number of pairs that a scan reads before it finishes or is interrupted.
     fn found(snapshot: &dyn Snapshot) -> usize {
         let mut iter = snapshot.iter(Family::Default, &KeyRange::all()).unwrap();
         let (mut moved, mut found) = (iter.seek_to_first(), 0);
@@ -258,7 +262,7 @@ mod tests {
             _ => 0,
         };
         let meter = Meter::patient(more, |_| true);
-        // What is paid for a step that was asked for is not taken from the next ones.
+        // The step that triggers a refill is not charged to the new budget.
         assert_eq!(found(&*meter.over(snapshot())), 3 * 11);
         assert_eq!(asked.load(Ordering::Relaxed), 4);
     }

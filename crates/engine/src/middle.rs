@@ -1,22 +1,22 @@
-//! The middle of a range, for engines that know the sizes of its parts.
+//! Helpers that find the middle key of a range from the sizes of its chunks.
 
 use types::Bytes;
 
 use crate::{Iter, Result};
 
-/// Ranges of up to this many bytes are read to find their exact middle.
+/// Ranges up to this size are scanned to find their exact middle.
 pub(crate) const EXACT_BYTES: u64 = 4 << 20;
 
-/// A part of a range.
+/// A contiguous part of a key range.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
-    /// Its last key.
+    /// The last key in the chunk.
     pub(crate) last: Bytes,
-    /// The bytes of its keys and values.
+    /// The total size of the chunk's keys and values.
     pub(crate) bytes: u64,
 }
 
-/// Every pair of the cursor's range as a chunk of its own.
+/// Scans the iterator's range and returns one chunk per pair.
 pub(crate) fn every_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
     let mut chunks = Vec::new();
     let mut more = iter.seek_to_first()?;
@@ -28,7 +28,8 @@ pub(crate) fn every_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
     Ok(chunks)
 }
 
-/// The last key of the chunk that covers the middle; empty for no chunks. They are in the order of their keys.
+/// Returns the last key of the chunk that contains the midpoint by size, or an empty key if there
+/// are no chunks. The chunks must be sorted by key.
 pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
     let half = chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() / 2;
     let mut sum = 0;
@@ -39,10 +40,11 @@ pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
     chunks.iter().find(covers).map(|chunk| chunk.last.clone()).unwrap_or_default()
 }
 
-/// The key of the cursor's range that is nearest to `guess` and greater than the first one; `None` if the range has
-/// fewer than two keys.
+/// Returns an existing key in the iterator's range that is closest to `guess` and greater than the
+/// first key. Returns `None` if the range has fewer than two keys.
 ///
-/// A guess may be a key that was deleted, with nothing behind it, or not lie behind the first key.
+/// `guess` may be a deleted key with no live keys after it, and may be less than or equal to the
+/// first key.
 pub(crate) fn settle(iter: &mut dyn Iter, guess: &[u8]) -> Result<Option<Bytes>> {
     if !iter.seek_to_first()? {
         return Ok(None);

@@ -1,20 +1,21 @@
-//! Versions of a key: its newest one, by a cursor, which every snapshot can do and caches save.
+//! Helpers for versioned keys, including the iterator-based lookup of the newest version. Every
+//! snapshot supports this lookup, and the row cache avoids it on a hit.
 
 use types::{Bytes, KeyRange};
 
 use crate::{Family, Iter, Result, VERSION_BYTES};
 
-/// The first key behind all those that are `key` with a version.
+/// Returns the smallest key that sorts after every version of `key`.
 pub fn past_versions(key: &[u8]) -> Bytes {
     [key, &[u8::MAX; VERSION_BYTES], &[0]].concat().into()
 }
 
-/// Where `version` of `key` lies.
+/// Returns the storage key of `version` of `key`.
 pub fn versioned(key: &[u8], version: u64) -> Bytes {
     [key, &version.to_be_bytes()].concat().into()
 }
 
-/// [`Snapshot::newest`](crate::Snapshot::newest) of a snapshot whose cursors `open` gives.
+/// Implements [`Snapshot::newest`](crate::Snapshot::newest) with an iterator created by `open`.
 pub(crate) fn find(
     key: &[u8],
     open: impl FnOnce(Family, &KeyRange) -> Result<Box<dyn Iter>>,
@@ -23,7 +24,8 @@ pub(crate) fn find(
     let mut versions = open(Family::Write, &range)?;
     let mut is_there = versions.seek_to_first()?;
     while is_there {
-        // Other keys may begin with this one, if nobody sees to it that none does.
+        // Skip longer keys that have `key` as a prefix. They can exist unless the caller uses a
+        // prefix-free key encoding.
         if let Some((before, version)) = versions.key().split_last_chunk::<VERSION_BYTES>()
             && before == key
         {

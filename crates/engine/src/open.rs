@@ -1,4 +1,4 @@
-//! Which engine, with which settings, in which folder.
+//! Engine selection, engine options and the function that opens an engine.
 
 use std::{fmt, path::Path, str::FromStr, sync::Arc};
 
@@ -7,19 +7,19 @@ use crate::{Engine, MemoryEngine, Result};
 /// An implementation of [`Engine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Keeps nothing: tests, simulation, `--memory`.
+    /// The non-persistent engine for tests, simulation and `--memory`.
     Memory,
-    /// The default on disk, pure Rust.
+    /// The default on-disk engine, written in Rust.
     Fjall,
-    /// For heavy duty; a C++ library behind the Cargo feature `rocksdb`.
+    /// RocksDB, for heavy workloads. It is a C++ library and requires the `rocksdb` Cargo feature.
     RocksDb,
 }
 
 impl Kind {
-    /// All of them, compiled in or not.
+    /// All engine kinds, including those not compiled into this binary.
     pub const ALL: [Kind; 3] = [Kind::Memory, Kind::Fjall, Kind::RocksDb];
 
-    /// The value of `storage.engine`.
+    /// Returns the engine's name as used in the `storage.engine` setting.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Memory => "memory",
@@ -28,7 +28,7 @@ impl Kind {
         }
     }
 
-    /// The byte on disk.
+    /// Returns the byte that identifies the engine on disk.
     pub fn to_byte(self) -> u8 {
         match self {
             Kind::Memory => 0,
@@ -37,7 +37,7 @@ impl Kind {
         }
     }
 
-    /// Reads the byte on disk.
+    /// Decodes the byte written by [`to_byte`](Kind::to_byte). Returns `None` if it is unknown.
     pub fn from_byte(byte: u8) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| kind.to_byte() == byte)
     }
@@ -56,38 +56,43 @@ impl FromStr for Kind {
         Kind::ALL
             .into_iter()
             .find(|kind| kind.name() == name)
-            .ok_or_else(|| format!("unknown engine \"{name}\": one of memory, fjall, rocksdb"))
+            .ok_or_else(|| format!("unknown engine \"{name}\": expected one of memory, fjall, rocksdb"))
     }
 }
 
-/// Settings of an engine; all but the row cache concern the disk. The defaults suit a small machine that does other things
-/// as well.
+/// Engine options. The memory engine only uses the row cache size. The defaults suit a small
+/// machine that is shared with other workloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Most bytes of table blocks kept in memory.
+    /// The capacity of the block cache.
     pub cache_bytes: u64,
-    /// Most bytes of keys and values that were read lately, kept beside the trees in memory: those of the memory engine, or
-    /// of the writes that wait ([`write_buffer_bytes`](Options::write_buffer_bytes)); 0 for none.
+    /// The capacity of the row cache, or 0 to disable it. Only the memory engine and the write
+    /// buffer ([`write_buffer_bytes`](Options::write_buffer_bytes)) have a row cache.
     pub row_cache_bytes: u64,
-    /// Bytes of one memtable before it becomes a table. A family may have a few waiting to be written. fjall
-    /// keeps the value that its folder was created with.
+    /// The size at which a memtable is flushed. A column family may also have a few memtables
+    /// waiting to be flushed. fjall keeps the value that the database was created with.
     pub memtable_bytes: u64,
-    /// Memory that all memtables together may take, beside the batch that is written: writers wait until there is room again. Only
-    /// fjall keeps to it.
+    /// The memory limit for all memtables combined, excluding the batch being written. Writes stall
+    /// while it is exceeded. Only fjall enforces this limit.
     pub memtables_bytes: u64,
-    /// Bytes of a table that a merge writes; it has all of them in memory. Only fjall knows this setting, and keeps the value that
-    /// its folder was created with.
+    /// The target size of the SSTs that a compaction writes. A compaction holds the whole SST in
+    /// memory. Only fjall uses this option, and it keeps the value that the database was created
+    /// with.
     pub table_bytes: u64,
-    /// Bytes of writes that wait in memory for each other before the engine takes them; 0: none. Only for who can repeat
-    /// them: what was not synced is lost with the process, not just with the machine. Twice as much may be in memory.
+    /// The amount of writes to buffer in memory before they are applied to the engine, or 0 to
+    /// disable the write buffer. The buffer may use up to twice this much memory.
+    ///
+    /// Only enable it if the caller can replay its writes, because a process crash then loses
+    /// unsynced writes just as a machine crash does.
     pub write_buffer_bytes: u64,
-    /// Threads that write tables and merge them; at least 1. fjall has more, of which so many merge at once.
+    /// The number of flush and compaction threads, at least 1. fjall starts more threads, but runs
+    /// at most this many compactions at once.
     pub worker_threads: usize,
-    /// Compresses tables with LZ4: less disk, more work per read of a cold block. fjall keeps the value that its
-    /// folder was created with.
+    /// Whether to compress SSTs with LZ4. This saves disk space but costs CPU time when reading an
+    /// uncached block. fjall keeps the value that the database was created with.
     pub compression: bool,
-    /// Bytes a second at most that go into tables, merges included; 0: no limit. Whoever syncs meanwhile waits for the same
-    /// disk. Only RocksDB keeps to it.
+    /// The rate limit for flush and compaction writes, or 0 for no limit. These writes compete with
+    /// fsyncs for the disk. Only RocksDB enforces this limit.
     pub table_bytes_per_second: u64,
 }
 
@@ -107,10 +112,11 @@ impl Default for Options {
     }
 }
 
-/// Opens the engine in `dir`, which is created if it is missing. The memory engine ignores `dir`.
+/// Opens an engine in `dir`, creating the directory if it is missing. The memory engine ignores
+/// `dir`.
 ///
-/// The caller holds the lock of the data directory and has checked that `kind` is the one it was created with
-/// ([`data_dir`](crate::data_dir)).
+/// The caller must hold the data directory's lock, and must have checked that the directory was
+/// created with `kind` (see [`data_dir`](crate::data_dir)).
 pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>> {
     let engine = open_unbuffered(kind, dir, options)?;
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
@@ -145,7 +151,7 @@ mod tests {
             assert_eq!(kind.name().parse(), Ok(kind));
             assert_eq!(Kind::from_byte(kind.to_byte()), Some(kind));
         }
-        assert_eq!(Kind::ALL.map(Kind::to_byte), [0, 1, 2], "bytes on disk never change");
+        assert_eq!(Kind::ALL.map(Kind::to_byte), [0, 1, 2], "the on-disk encoding must not change");
         assert_eq!(Kind::from_byte(3), None);
         assert!("leveldb".parse::<Kind>().unwrap_err().contains("memory, fjall, rocksdb"));
     }

@@ -1,18 +1,20 @@
-//! The first failure of an engine, which is its answer to everything that follows (contract point 4).
+//! Engine poisoning. After its first failure, an engine returns that failure from every call
+//! (contract point 4).
 
 use std::sync::{Arc, OnceLock};
 
 use crate::{Error, Result};
 
-/// Set once, never cleared: after a failed write or sync nobody knows what the disk holds, and after a failed
-/// `fsync` the kernel has dropped the pages, so that a second try would succeed and mean nothing.
+/// Records an engine's first failure. It is never cleared, because the on-disk state is unknown
+/// after a failed write or sync. The kernel also drops the dirty pages after a failed `fsync`, so a
+/// retry would succeed without persisting them.
 #[derive(Debug, Default)]
 pub struct Poison {
     cause: OnceLock<Arc<Error>>,
 }
 
 impl Poison {
-    /// An error if anything has failed before. One load when nothing has.
+    /// Returns `Poisoned` if a failure has been recorded. Otherwise this costs one atomic load.
     pub fn check(&self) -> Result<()> {
         match self.cause.get() {
             None => Ok(()),
@@ -20,18 +22,18 @@ impl Poison {
         }
     }
 
-    /// Stops the engine because of `cause`, and returns what the call that failed answers: `cause` itself, or
-    /// `Poisoned` where the caller could take the error for a passing one.
+    /// Poisons the engine with `cause` and returns the error for the failed call to report. This is
+    /// `cause` itself, or `Poisoned` if the caller could mistake `cause` for a transient error.
     pub fn set(&self, cause: Error) -> Error {
         if matches!(cause, Error::Poisoned { .. }) {
             return cause;
         }
         let shared = Arc::new(cause);
-        // A second failure is a consequence of the first, which stays the one that is reported.
+        // Keep the first cause, since later failures are usually a consequence of it.
         let _ = self.cause.set(shared.clone());
         match &*shared {
-            // On its own this error says that nothing was written and that trying later is fine. It is not: the
-            // disk filled up in the middle of a write.
+            // A bare `DiskFull` means that nothing was written and the caller may retry. That does
+            // not hold here, because the disk filled up in the middle of a write.
             Error::DiskFull { .. } => Error::Poisoned { cause: shared },
             cause => cause.clone(),
         }
@@ -53,7 +55,7 @@ mod tests {
         assert!(
             matches!(poison.set(damaged("two")), Error::Corrupt { detail, .. } if detail == "two")
         );
-        let Err(Error::Poisoned { cause }) = poison.check() else { panic!("poisoned") };
+        let Err(Error::Poisoned { cause }) = poison.check() else { panic!("expected a Poisoned error") };
         assert!(matches!(&*cause, Error::Corrupt { detail, .. } if detail == "one"));
     }
 

@@ -1,19 +1,23 @@
-//! The engine for heavy duty: RocksDB, a C++ library.
+//! An engine backed by RocksDB, a C++ library, for heavy workloads.
 //!
-//! One database per folder, one column family per family, one journal ("WAL") for all of them. A write goes to the
-//! journal and the operating system; [`Engine::sync`] makes the journal durable. Flushing one column family and not
-//! the others keeps contract point 2, since RocksDB syncs the journal that the memtable was written to first.
+//! Each directory holds one database, whose column families share one WAL. Each write is appended
+//! to the WAL and handed to the OS. [`Engine::sync`] fsyncs the WAL. Flushing a single column
+//! family does not violate contract point 2, because RocksDB first syncs the WAL that covers the
+//! memtable.
 //!
-//! A start goes back to the point up to which the journals are whole: what was never synced may have holes, which
-//! `wal.rs` has RocksDB see, and a journal may lack its end, which RocksDB sees by what the next one says of it. Other
-//! damage is refused. What a start finds becomes tables before anybody relies on it, so that it does not matter which
-//! syncs have failed before. A background error is final: it poisons the engine, and RocksDB's own attempts to go on
-//! are not waited for.
+//! The database is opened with point-in-time recovery, which replays the WALs up to the first gap.
+//! Unsynced data may contain holes, which `wal.rs` makes visible to RocksDB. A WAL may also be
+//! missing its tail, which RocksDB detects from the next WAL's record of its predecessor. Any other
+//! corruption is an error. RocksDB flushes the recovered data to SSTs before the database is used,
+//! so fsync failures in an earlier process do not matter.
 //!
-//! Merges leave room on the disk for others (`room.rs`).
+//! A background error poisons the engine. The engine does not wait for RocksDB's automatic error
+//! recovery.
 //!
-//! As with fjall, one snapshot is taken after every write and handed out until the next: taking one enters a lock
-//! of the database.
+//! Compactions leave disk space free for other writers (`room.rs`).
+//!
+//! As with fjall, the engine takes one snapshot after each write and gives it to all readers until
+//! the next write. Taking a snapshot per read would contend on the DB mutex.
 
 mod iter;
 mod room;
@@ -29,7 +33,7 @@ use std::{
 };
 
 use ::rust_rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
+    BlockBasedOptions, Cache, ColumnFamily as RocksColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
     DBCompressionType, DBRecoveryMode, ErrorKind, FlushOptions, IngestExternalFileOptions,
     LogLevel, Options as RocksOptions, ReadOptions, Snapshot as RocksSnapshot, SstFileWriter,
     WriteBatch as RocksBatch,
@@ -41,69 +45,74 @@ use ::rust_rocksdb::{
 use arc_swap::ArcSwap;
 use types::{Bytes, KeyRange};
 
-use self::{iter::RocksIter, room::Room};
+use self::{iter::RocksIter, room::SpaceLimit};
 use crate::{
     Engine, Error, Family, Iter, Op, Options, Pairs, Result, Snapshot, Statistics, WriteBatch,
     load, merges, poison::Poison, wal,
 };
 
-/// The journals of all memtables together; more makes RocksDB flush the oldest.
-const JOURNAL_BYTES_MAX: u64 = 512 << 20;
+/// The limit on the total WAL size. Above it, RocksDB flushes the memtables that depend on the
+/// oldest WAL.
+const WAL_BYTES_MAX: u64 = 512 << 20;
 
-/// Tables that are open at once; others are opened again when they are read.
+/// The maximum number of open SST files. Other SSTs are reopened on demand.
 const OPEN_FILES_MAX: i32 = 800;
 
-/// Tables that are made beside the database lie in this folder until it takes them.
-const LOADING: &str = "loading";
+/// The subdirectory in which a bulk load stages SSTs before ingesting them.
+const STAGING_DIR: &str = "loading";
 
-/// Their size.
-const LOADED_TABLE_BYTES: u64 = 64 << 20;
+/// The target size of the SSTs that a bulk load creates.
+const STAGED_SST_BYTES: u64 = 64 << 20;
 
-/// How often what may be written to tables is given out: in small portions.
+/// The refill period of the rate limiter. A short period keeps write bursts small.
 const REFILL_MICROS: i64 = 20_000;
 
-/// Of so many portions, merges get one at least when memtables want all.
+/// The rate limiter's fairness. When flushes and compactions compete, compactions go first in one
+/// of this many refills.
 const FAIRNESS: i32 = 10;
 
-/// The engine.
+/// An [`Engine`] backed by RocksDB.
 pub struct RocksEngine {
     core: Arc<Core>,
-    /// Writers take turns: publishing needs a moment at which no batch is under way.
+    /// Serializes writers, because a snapshot can only be published while no batch is in flight.
     writing: Mutex<()>,
     published: ArcSwap<View>,
-    /// Numbers the tables that are made beside the database.
+    /// The file number of the next SST that a bulk load stages.
     loaded: AtomicU64,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
-/// What engine, snapshots and iterators share; the database is closed with the last of them.
+/// State shared by the engine, its snapshots and its iterators. The database closes when the last
+/// of them is dropped.
 struct Core {
     path: PathBuf,
     database: DB,
-    /// How tables are made.
+    /// The options for the SSTs that a bulk load creates.
     tables: RocksOptions,
     cache: Cache,
-    room: Room,
+    space_limit: SpaceLimit,
     poison: Arc<Poison>,
 }
 
-/// A view of the database.
+/// A snapshot of the database.
 struct View(Arc<ViewInner>);
 
 struct ViewInner {
-    /// Reads through `snapshot`.
+    /// Read options bound to `snapshot`.
     options: ReadOptions,
-    /// Borrows from `core`: see [`View::new`]. Declared, and so released, before it.
+    /// Borrows from `core` (see [`View::new`]). It must be declared before `core` so that it is
+    /// dropped first.
     snapshot: RocksSnapshot<'static>,
     core: Arc<Core>,
 }
 
-/// Stops the engine when a thread of RocksDB fails.
+/// Poisons the engine on a background error, and updates the disk space limit around flushes and
+/// compactions.
 struct Listener {
     path: PathBuf,
-    room: Room,
+    space_limit: SpaceLimit,
     poison: Arc<Poison>,
 }
 
@@ -123,21 +132,21 @@ impl RocksEngine {
     }
 
     fn writing(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().expect("no writer panics")
+        self.writing.lock().expect("write lock poisoned")
     }
 
-    /// Makes tables of pairs, beside the database.
-    fn make_tables(&self, pairs: &mut Pairs<'_>) -> Result<Vec<PathBuf>> {
+    /// Writes `pairs` to SST files in the staging directory and returns their paths.
+    fn write_ssts(&self, pairs: &mut Pairs<'_>) -> Result<Vec<PathBuf>> {
         let core = &*self.core;
-        let failed = |error| core.fail("making of a table", error);
+        let failed = |error| core.fail("SST creation", error);
         let mut paths = Vec::new();
         let mut pairs = pairs.peekable();
         while pairs.peek().is_some() {
             let number = self.loaded.fetch_add(1, Ordering::Relaxed);
-            let path = core.path.join(LOADING).join(format!("{number}.sst"));
+            let path = core.path.join(STAGING_DIR).join(format!("{number}.sst"));
             let mut table = SstFileWriter::create(&core.tables);
             table.open(&path).map_err(failed)?;
-            while table.file_size() < LOADED_TABLE_BYTES
+            while table.file_size() < STAGED_SST_BYTES
                 && let Some((key, value)) = pairs.next()
             {
                 table.put(key, value).map_err(failed)?;
@@ -148,7 +157,7 @@ impl RocksEngine {
         Ok(paths)
     }
 
-    /// Lets new readers see what was written. The caller holds `writing`.
+    /// Publishes a snapshot of all writes so far. The caller must hold `writing`.
     fn publish(&self) {
         self.published.store(Arc::new(View::new(self.core.clone())));
     }
@@ -161,7 +170,7 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        let _turn = self.writing();
+        let _guard = self.writing();
         let core = &*self.core;
         core.poison.check()?;
         batch.check()?;
@@ -175,7 +184,7 @@ impl Engine for RocksEngine {
                 Op::Delete(family, key) => out.delete_cf(core.family(*family), key),
             }
         }
-        core.database.write(&out).map_err(|error| core.fail("write of the journal", error))?;
+        core.database.write(&out).map_err(|error| core.fail("WAL write", error))?;
         self.publish();
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.batch_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
@@ -185,7 +194,7 @@ impl Engine for RocksEngine {
     fn sync(&self) -> Result<()> {
         let core = &*self.core;
         core.poison.check()?;
-        core.database.flush_wal(true).map_err(|error| core.fail("sync of the journal", error))?;
+        core.database.flush_wal(true).map_err(|error| core.fail("WAL fsync", error))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -195,15 +204,15 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         let core = &*self.core;
-        let tables = self.make_tables(pairs)?;
-        let _turn = self.writing();
-        // The tables are durable at once, and what came before them has to be.
+        let tables = self.write_ssts(pairs)?;
+        let _guard = self.writing();
+        // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
         self.sync()?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         core.database
             .ingest_external_file_cf_opts(core.family(family), &options, tables)
-            .map_err(|error| core.fail("taking of a table", error))?;
+            .map_err(|error| core.fail("SST ingestion", error))?;
         self.publish();
         Ok(())
     }
@@ -214,22 +223,23 @@ impl Engine for RocksEngine {
         let families = Family::ALL.map(|family| core.family(family));
         core.database
             .flush_cfs_opt(&families.each_ref(), &FlushOptions::default())
-            .map_err(|error| core.fail("flush of the memtables", error))
+            .map_err(|error| core.fail("memtable flush", error))
     }
 
     fn compact(&self) -> Result<()> {
         self.flush()?;
         let core = &*self.core;
         let mut options = CompactOptions::default();
-        // What has to be merged to take more writes does not wait for this.
+        // Let automatic compactions run concurrently, so that writes do not stall.
         options.set_exclusive_manual_compaction(false);
         for family in Family::ALL {
-            let bytes = core.number(family, properties::LIVE_SST_FILES_SIZE);
+            let bytes = core.int_property(family, properties::LIVE_SST_FILES_SIZE);
             merges::check_room(&core.path, bytes)?;
             let (start, end) = (None::<&[u8]>, None::<&[u8]>);
             core.database.compact_range_cf_opt(core.family(family), start, end, &options);
         }
-        // It tells no errors; the listener does.
+        // `compact_range_cf_opt` returns no errors. The listener reports them by poisoning the
+        // engine.
         core.poison.check()
     }
 
@@ -250,18 +260,18 @@ impl Engine for RocksEngine {
     }
 
     fn make_room(&self) {
-        self.core.room.look();
+        self.core.space_limit.update();
     }
 
     fn statistics(&self) -> Statistics {
         let core = &*self.core;
-        let journal_bytes = journal_bytes(&core.path);
+        let wal_bytes = wal_bytes(&core.path);
         Statistics {
             batches: self.batches.load(Ordering::Relaxed),
             batch_bytes: self.batch_bytes.load(Ordering::Relaxed),
             syncs: self.syncs.load(Ordering::Relaxed),
-            disk_bytes: core.sum(properties::TOTAL_SST_FILES_SIZE) + journal_bytes,
-            journal_bytes,
+            disk_bytes: core.sum(properties::TOTAL_SST_FILES_SIZE) + wal_bytes,
+            wal_bytes,
             memory_bytes: core.sum(properties::SIZE_ALL_MEM_TABLES),
             cache_bytes: core.cache.get_usage() as u64,
             ..Statistics::default()
@@ -277,9 +287,10 @@ impl fmt::Debug for RocksEngine {
 
 impl View {
     fn new(core: Arc<Core>) -> View {
-        // SAFETY: only the lifetime changes. The snapshot borrows `core.database`, which stays where it is and
-        // alive as long as `core` is; the view holds `core` and releases the snapshot before it (fields are dropped
-        // in the order of their declaration), and hands the snapshot to nobody.
+        // SAFETY: the transmute only extends the lifetime. The snapshot borrows `core.database`,
+        // which neither moves nor is dropped while `core` is alive. The view holds `core` and drops
+        // the snapshot first, because fields are dropped in declaration order. The snapshot never
+        // escapes the view.
         let snapshot = unsafe {
             std::mem::transmute::<RocksSnapshot<'_>, RocksSnapshot<'static>>(
                 core.database.snapshot(),
@@ -298,7 +309,7 @@ impl Snapshot for View {
         let found = core
             .database
             .get_pinned_cf_opt(core.family(family), key, options)
-            .map_err(|error| core.fail("read of a key", error))?;
+            .map_err(|error| core.fail("point read", error))?;
         Ok(found.as_deref().map(Bytes::copy_from_slice))
     }
 
@@ -321,19 +332,19 @@ impl fmt::Debug for View {
 
 impl EventListener for Listener {
     fn on_flush_begin(&self, _: &FlushJobInfo) {
-        self.room.look();
+        self.space_limit.update();
     }
 
     fn on_flush_completed(&self, _: &FlushJobInfo) {
-        self.room.look();
+        self.space_limit.update();
     }
 
     fn on_compaction_begin(&self, _: &CompactionJobInfo) {
-        self.room.look();
+        self.space_limit.update();
     }
 
     fn on_compaction_completed(&self, _: &CompactionJobInfo) {
-        self.room.look();
+        self.space_limit.update();
     }
 
     fn on_background_error(&self, _reason: DBBackgroundErrorReason, status: MutableStatus) {
@@ -347,63 +358,64 @@ impl Core {
     fn open(dir: &Path, options: &Options) -> Result<Core> {
         wal::prepare(dir)?;
         let poison = Arc::new(Poison::default());
-        let room = Room::new(dir);
+        let space_limit = SpaceLimit::new(dir);
         let cache =
             Cache::new_lru_cache(usize::try_from(options.cache_bytes).unwrap_or(usize::MAX));
         let mut database = database_options(options);
-        database.set_sst_file_manager(&room.tables);
+        database.set_sst_file_manager(&space_limit.tables);
         database.add_event_listener(Listener {
             path: dir.to_owned(),
-            room: room.clone(),
+            space_limit: space_limit.clone(),
             poison: poison.clone(),
         });
         let families = Family::ALL.map(|family| {
             ColumnFamilyDescriptor::new(family.name(), family_options(options, &cache))
         });
-        let loading = dir.join(LOADING);
-        // A crash may have left tables that are in no database.
+        let loading = dir.join(STAGING_DIR);
+        // Remove any staged SSTs that a crash left behind before they were ingested.
         let emptied = match fs::remove_dir_all(&loading) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => fs::create_dir_all(&loading),
         };
         emptied.map_err(|source| Error::Io {
-            operation: "creation of the folder",
+            operation: "staging directory creation",
             path: dir.to_owned(),
             source: Arc::new(source),
         })?;
         let database = DB::open_cf_descriptors(&database, dir, families)
-            .map_err(|error| translate("opening of the engine", dir, &error))?;
+            .map_err(|error| translate("engine open", dir, &error))?;
         let mut tables = family_options(options, &cache);
-        write_evenly(&mut tables);
-        room.look();
-        Ok(Core { path: dir.to_owned(), database, tables, cache, room, poison })
+        enable_incremental_sync(&mut tables);
+        space_limit.update();
+        Ok(Core { path: dir.to_owned(), database, tables, cache, space_limit, poison })
     }
 
-    fn family(&self, family: Family) -> &ColumnFamily {
-        self.database.cf_handle(family.name()).expect("all families were opened")
+    fn family(&self, family: Family) -> &RocksColumnFamily {
+        self.database.cf_handle(family.name()).expect("all column families must be open")
     }
 
-    /// What RocksDB says of a family.
-    fn number(&self, family: Family, property: &PropName) -> u64 {
+    /// Returns an integer property of a column family, or 0 if it is unavailable.
+    fn int_property(&self, family: Family, property: &PropName) -> u64 {
         let found = self.database.property_int_value_cf(self.family(family), property);
         found.ok().flatten().unwrap_or(0)
     }
 
-    /// Likewise, of all of them.
+    /// Returns the sum of an integer property over all column families.
     fn sum(&self, property: &PropName) -> u64 {
-        Family::ALL.into_iter().map(|family| self.number(family, property)).sum()
+        Family::ALL.into_iter().map(|family| self.int_property(family, property)).sum()
     }
 
-    /// About the bytes of the tables in each level of a family.
+    /// Returns the approximate size of each level of a column family.
     fn levels(&self, family: Family) -> Vec<u64> {
         let found = self.database.property_value_cf(self.family(family), properties::LEVELSTATS);
         let text = found.ok().flatten().unwrap_or_default();
-        // Below two lines of heading there is one for each level: its number, its tables, their mebibytes.
+        // The output has two header lines, then one line per level with the level number, file
+        // count and size in MiB.
         let mebibytes = |line: &str| line.split_whitespace().nth(2)?.parse::<u64>().ok();
         text.lines().skip(2).filter_map(mebibytes).map(|mebibytes| mebibytes << 20).collect()
     }
 
-    /// Stops the engine after `error`.
+    /// Poisons the engine with `error` and returns the error to report to the caller.
     fn fail(&self, operation: &'static str, error: ::rust_rocksdb::Error) -> Error {
         self.poison.set(translate(operation, &self.path, &error))
     }
@@ -417,16 +429,17 @@ fn database_options(options: &Options) -> RocksOptions {
     out.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     out.set_track_and_verify_wals(true);
     out.set_max_background_jobs(i32::try_from(options.worker_threads).unwrap_or(i32::MAX).max(2));
-    out.set_max_total_wal_size(JOURNAL_BYTES_MAX);
+    out.set_max_total_wal_size(WAL_BYTES_MAX);
     out.set_max_open_files(OPEN_FILES_MAX);
-    write_evenly(&mut out);
+    enable_incremental_sync(&mut out);
     if 0 < options.table_bytes_per_second {
         let rate = i64::try_from(options.table_bytes_per_second).unwrap_or(i64::MAX);
-        // Not RocksDB's own tuning: after a quiet night that begins with a twentieth.
+        // Avoid RocksDB's auto-tuned rate limiter. After a long idle period it starts at a
+        // twentieth of the rate.
         out.set_ratelimiter(rate, REFILL_MICROS, FAIRNESS);
     }
     out.set_skip_stats_update_on_db_open(true);
-    // Nobody reads RocksDB's own reports; without them an idle engine does nothing.
+    // Disable the unused periodic statistics, so that an idle engine does no work.
     out.set_stats_dump_period_sec(0);
     out.set_stats_persist_period_sec(0);
     out.set_log_level(LogLevel::Warn);
@@ -435,9 +448,10 @@ fn database_options(options: &Options) -> RocksOptions {
     out
 }
 
-/// Files reach the disk in small steps instead of all at once at their end: whoever syncs meanwhile, above all the log of the
-/// store, waits until the disk has written what was given to it before.
-fn write_evenly(out: &mut RocksOptions) {
+/// Makes RocksDB write files back incrementally instead of all at once when they are complete. A
+/// concurrent fsync, especially of the Raft log, has to wait for all writes already queued on the
+/// disk.
+fn enable_incremental_sync(out: &mut RocksOptions) {
     const STEP: u64 = 1 << 20;
     out.set_bytes_per_sync(STEP);
     out.set_wal_bytes_per_sync(STEP);
@@ -448,7 +462,8 @@ fn family_options(options: &Options, cache: &Cache) -> RocksOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_bloom_filter(10.0, false);
-    // Indexes and filters are accounted for in the cache, so that memory stays within it.
+    // Charge index and filter blocks to the block cache, so that its capacity bounds their memory
+    // use.
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -459,7 +474,8 @@ fn family_options(options: &Options, cache: &Cache) -> RocksOptions {
     out.set_max_write_buffer_number(4);
     out.set_level_compaction_dynamic_level_bytes(true);
     if options.compression {
-        // What was just written will be merged soon; the rest is most of the data.
+        // Skip compression for the top two levels, which are compacted again soon. The lower levels
+        // hold most of the data.
         let mut levels = [DBCompressionType::Lz4; 7];
         levels[..2].fill(DBCompressionType::None);
         out.set_compression_per_level(&levels);
@@ -469,8 +485,8 @@ fn family_options(options: &Options, cache: &Cache) -> RocksOptions {
     out
 }
 
-/// Bytes of the journal files.
-fn journal_bytes(dir: &Path) -> u64 {
+/// Returns the total size of the WAL files.
+fn wal_bytes(dir: &Path) -> u64 {
     let Ok(files) = fs::read_dir(dir) else { return 0 };
     files
         .flatten()
@@ -480,7 +496,7 @@ fn journal_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Says in our words what RocksDB says in its. It has text only.
+/// Converts a RocksDB error into an engine error. RocksDB only reports the details as text.
 fn translate(operation: &'static str, dir: &Path, error: &::rust_rocksdb::Error) -> Error {
     let path = dir.to_owned();
     let text = error.to_string();
@@ -517,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn merges_of_rocksdb_wait_for_room_and_nobody_waits_for_them() {
+    fn compaction_waits_for_space_without_blocking_writes() {
         let dir = tempfile::tempdir().unwrap();
         let flushed = |engine: &RocksEngine| {
             let (core, name) = (&engine.core, properties::num_files_at_level(0));
@@ -525,13 +541,13 @@ mod tests {
             found.unwrap().unwrap().parse::<u8>().unwrap()
         };
         let engine = open(dir.path());
-        engine.core.room.leave(1 << 60);
+        engine.core.space_limit.set_reserve(1 << 60);
         for number in 0..8 {
             flush(&engine, vec![number; 1000]);
-            assert_eq!(flushed(&engine), number + 1, "nothing was merged");
+            assert_eq!(flushed(&engine), number + 1, "no compaction should have run");
         }
         drop(engine);
-        // The next start has room.
+        // Reopening restores the default reserve, so the compaction can run.
         let engine = open(dir.path());
         while flushed(&engine) == 8 {
             std::thread::yield_now();
@@ -541,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn rocksdb_needs_room_for_what_it_will_merge() {
+    fn headroom_covers_pending_compaction() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path());
         let before = engine.headroom();

@@ -1,21 +1,24 @@
-//! Values of keys that were read lately, in front of an engine.
+//! A cache of recently read values in front of an engine.
 //!
-//! A point read of an LSM tree searches the memtable and a table or two; on the way it misses the processor's cache
-//! some thirty times, which is most of its three to six microseconds. Here it is one hash and a handful of misses.
+//! A point read in an LSM tree searches the memtable and one or two SSTs. It incurs about thirty
+//! CPU cache misses, which account for most of its three to six microseconds. A row cache hit costs
+//! one hash and a few misses.
 //!
-//! The cache is an array of small sets. A key's hash names its set, and each set has a lock, a few rows and a
-//! budget of bytes; a new row pushes out old ones of the same set that were not used since. So memory is bounded
-//! without a list of everything, and two readers rarely meet.
+//! The cache is set-associative. A key's hash selects a set, and each set has its own lock, a few
+//! rows and a byte budget. Within a set, rows are evicted with the CLOCK algorithm. This bounds
+//! memory without a global LRU list and keeps lock contention low.
 //!
-//! Snapshots see the truth because writes are numbered. A row holds for every snapshot from number `since` on, up
-//! to now. The writer of batch `n` brings the rows of its keys up to date, and notes `n` in their sets, before any
-//! snapshot `n` exists; older snapshots then find `since` too new and ask the engine. What a reader found in the
-//! engine for snapshot `p` enters the set only if no batch later than `p` has touched the set since.
+//! Batch sequence numbers keep the cache consistent with snapshots. A row is valid for every
+//! snapshot numbered `since` or higher. Before snapshot `n` is published, the writer of batch `n`
+//! updates the cached rows of its keys and records `n` in their sets. Older snapshots then see that
+//! `since` is too new and read from the engine. A value read from snapshot `p` is inserted only if
+//! no batch after `p` has touched the set.
 //!
-//! Of [`Family::Write`] it keeps no pairs but what is asked for there: the newest version of a key
-//! ([`Snapshot::newest`](crate::Snapshot::newest)), and with it the value in [`Family::Default`] that it refers to, once
-//! somebody wanted that: who reads a transaction's value misses the processor's cache for one row and not for two. The row has
-//! the key without the version; the version begins its value. [`Family::Meta`] is read when a store starts, and not kept at all.
+//! For [`ColumnFamily::Write`], the cache holds only the newest version of each key
+//! ([`Snapshot::newest`](crate::Snapshot::newest)). The row's key omits the version, which is
+//! stored at the start of the row's value. Once the [`ColumnFamily::Default`] value that the
+//! version refers to has been read, it is stored in the same row. A transactional read then touches
+//! one row instead of two. [`ColumnFamily::Meta`] is read only at startup and is not cached.
 
 use std::{
     borrow::Cow,
@@ -28,68 +31,74 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{Family, Result, VERSION_BYTES};
 
-/// Bytes of rows in one set.
+/// The byte budget of one set.
 const SET_BYTES: usize = 8 << 10;
 
-/// Rows of one set. Their tags fill a cache line.
+/// The maximum number of rows in one set. Their tags fill exactly one CPU cache line.
 const WAYS: usize = 32;
 
-/// Larger rows are not kept: what they cost is copying, and they would push out many.
+/// Larger rows are not cached. Copying dominates the cost of reading them, and each would evict
+/// many small rows.
 const ROW_BYTES_MAX: usize = SET_BYTES / 4;
 
-/// Memory that a row takes beside its key and value.
+/// The memory used by a row in addition to its key and value.
 const ROW_OVERHEAD: usize = size_of::<Row>() + 16;
 
-/// Bytes of a line of the processor's cache.
+/// The size of a CPU cache line.
 const LINE_BYTES: usize = 64;
 
-/// Lines of a row that are prefetched. The processor loads the rest by itself once they are read in order.
+/// The maximum number of cache lines to prefetch per row. The hardware prefetcher loads the rest
+/// during the sequential read.
 const LINES_PREFETCHED: usize = 8;
 
-/// The cache. By default it keeps nothing.
+/// A row cache. The default instance has no capacity and caches nothing.
 #[derive(Default)]
 pub(crate) struct RowCache {
     sets: Box<[AlignedSet]>,
 }
 
-/// A set in cache lines of its own, a pair that processors load together.
+/// A set aligned to a pair of cache lines, which CPUs fetch together. This avoids false sharing
+/// between sets.
 #[derive(Default)]
 #[repr(align(128))]
 struct AlignedSet(Mutex<Set>);
 
 #[derive(Default)]
 struct Set {
-    /// Parts of the rows' hashes, to look at few rows.
+    /// The low 16 bits of each row's hash, which let a lookup skip most rows.
     tags: [u16; WAYS],
     rows: Vec<Row>,
     bytes: usize,
-    /// Where the search for a row to push out goes on.
+    /// The CLOCK hand, from which the next eviction scan resumes.
     hand: usize,
-    /// The last batch that had a key of this set.
+    /// The sequence number of the last batch that wrote a key in this set.
     written: u64,
 }
 
-/// What is known of a key.
+/// The cached value of a key, or the fact that the key does not exist.
 struct Row {
-    /// Family, key, value; in [`Family::Write`] a version behind the key, and maybe at the end what the version refers to.
+    /// The column family, key and value, concatenated. For [`ColumnFamily::Write`], the version
+    /// follows the key, and the value that the version refers to may be appended at the end.
     data: Box<[u8]>,
-    /// The first snapshot that it holds for.
+    /// The sequence number of the oldest snapshot for which the row is valid.
     since: u64,
     key_len: u16,
-    /// How many bytes at the end are what the version refers to; `None` if that is not known.
+    /// The length of the referred value at the end of `data`, or `None` if that value is not
+    /// cached.
     referred_len: Option<u16>,
     is_there: bool,
     used: bool,
 }
 
 impl RowCache {
-    /// A cache of about `bytes`; 0 keeps nothing.
+    /// Creates a cache with a capacity of about `bytes`. A capacity of 0 disables caching.
     pub(crate) fn new(bytes: u64) -> RowCache {
         let sets = usize::try_from(bytes).unwrap_or(usize::MAX) / SET_BYTES;
         RowCache { sets: (0..sets).map(|_| AlignedSet::default()).collect() }
     }
 
-    /// What snapshot `number` has under `key`: a value or nothing; `None` if that is not known here.
+    /// Looks up `key` as of snapshot `number`. Returns `None` on a cache miss, and `Some(None)` if
+    /// the key is known not to exist.
     pub(crate) fn get(&self, family: Family, key: &[u8], number: u64) -> Option<Option<Bytes>> {
         match family {
             Family::Default | Family::Lock => self.read(family, key, number),
@@ -97,8 +106,9 @@ impl RowCache {
         }
     }
 
-    /// Loads the rows of `keys` into the processor's cache. A get misses that three times in a row: at the set, the row and its
-    /// data. Here each step is taken for all keys before the next one, so that their misses overlap.
+    /// Prefetches the rows of `keys` into the CPU cache. A lookup incurs three dependent cache
+    /// misses: the set, the row and the row's data. This performs each stage for all keys before
+    /// starting the next, so that the misses overlap.
     pub(crate) fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
         let mut places = Vec::with_capacity(keys.len());
         places.extend(keys.iter().filter_map(|key| self.place(family, key)));
@@ -113,7 +123,7 @@ impl RowCache {
         each_row(|row| prefetch::<[u8]>(&row.data));
     }
 
-    /// Takes in what the engine had for snapshot `number`.
+    /// Caches the result of reading `key` from snapshot `number` of the engine.
     pub(crate) fn fill(&self, family: Family, key: &[u8], number: u64, value: Option<&[u8]>) {
         match family {
             Family::Default | Family::Lock => {
@@ -123,8 +133,8 @@ impl RowCache {
         }
     }
 
-    /// The newest version of `key` in snapshot `number` ([`Snapshot::newest`](crate::Snapshot::newest)); `None` if that is not
-    /// known here.
+    /// Returns the newest version of `key` as of snapshot `number` (see
+    /// [`Snapshot::newest`](crate::Snapshot::newest)), or `None` on a cache miss.
     fn newest(&self, key: &[u8], number: u64) -> Option<Option<(u64, Bytes)>> {
         let found = self.read(Family::Write, key, number)?;
         Some(found.map(|mut value| {
@@ -133,13 +143,14 @@ impl RowCache {
         }))
     }
 
-    /// Takes in the newest version that the engine had for snapshot `number`.
+    /// Caches the newest version of `key`, as read from snapshot `number` of the engine.
     fn fill_newest(&self, key: &[u8], number: u64, newest: Option<&(u64, Bytes)>) {
         let version = newest.map_or(0, |(version, _)| *version).to_be_bytes();
         self.enter(Family::Write, key, number, newest.map(|(_, value)| [&version[..], value]));
     }
 
-    /// The same, from the engine if it is not known here: `find` looks in snapshot `number`.
+    /// Returns the newest version of `key` as of snapshot `number`. On a cache miss, calls `find`
+    /// to read it from that snapshot and caches the result.
     pub(crate) fn newest_or(
         &self,
         key: &[u8],
@@ -154,8 +165,9 @@ impl RowCache {
         Ok(found)
     }
 
-    /// What `version` of `key` refers to ([`Snapshot::value_of`](crate::Snapshot::value_of)). `find` looks in snapshot
-    /// `number`; what it finds stays here if that version is the newest one.
+    /// Returns the value that `version` of `key` refers to (see
+    /// [`Snapshot::value_of`](crate::Snapshot::value_of)). On a cache miss, calls `find` to read it
+    /// from snapshot `number`. The result is cached if `version` is the cached newest version.
     pub(crate) fn value_of_or(
         &self,
         key: &[u8],
@@ -196,8 +208,8 @@ impl RowCache {
         }
     }
 
-    /// Follows batch `number`, which has set `key` to `value` or removed it. Must be called before a snapshot of
-    /// that number is taken.
+    /// Updates the cache for batch `number`, which set `key` to `value` or deleted it. Must be
+    /// called before snapshot `number` is published.
     pub(crate) fn write(&self, family: Family, key: &[u8], number: u64, value: Option<&[u8]>) {
         let (key, version) = match (family, key.split_last_chunk::<VERSION_BYTES>()) {
             (Family::Write, None) | (Family::Meta, _) => return,
@@ -206,25 +218,26 @@ impl RowCache {
         };
         let Some((mut set, tag)) = self.set(family, key) else { return };
         set.written = number;
-        // Only what is read is kept; a bulk load must not push it out.
+        // Only update rows that are already cached, so that a bulk write does not evict rows that
+        // are being read.
         let Some(i) = set.find(tag, family, key) else { return };
         let row = &set.rows[i];
         let newest = row.is_there.then(|| &row.value()[..version.len()]);
         let renewed = |value| Row::new(family, key, number, value);
         match (newest.map_or(Ordering::Less, |newest| version.cmp(newest)), value) {
-            // An older version than the newest.
+            // The write is to an older version than the cached one.
             (Ordering::Greater, _) => {}
             (_, Some(value)) => set.put(tag, family, key, renewed(Some([version, value]))),
             (_, None) if family != Family::Write => set.put(tag, family, key, renewed(None)),
-            // Which one is the newest now?
+            // The newest version was deleted, and the next one is unknown.
             (Ordering::Equal, None) => set.remove(i),
-            // A version that was not there.
+            // The deleted version did not exist.
             (Ordering::Less, None) => {}
         }
     }
 
-    /// Forgets everything, since batch `number` has changed keys that nobody listed. Like
-    /// [`write`](RowCache::write), before a snapshot of that number is taken.
+    /// Empties the cache because batch `number` changed an unknown set of keys. Like
+    /// [`write`](RowCache::write), this must be called before snapshot `number` is published.
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     pub(crate) fn clear(&self, number: u64) {
         for set in &self.sets {
@@ -232,7 +245,7 @@ impl RowCache {
         }
     }
 
-    /// Bytes in use.
+    /// Returns the memory used by the cached rows.
     pub(crate) fn bytes(&self) -> u64 {
         self.sets.iter().map(|set| lock(set).bytes as u64).sum()
     }
@@ -241,12 +254,13 @@ impl RowCache {
         self.place(family, key).map(|(place, tag)| (lock(place), tag))
     }
 
-    /// The place of a key's set, and the key's tag.
+    /// Returns the set and the tag for a key, or `None` if the cache is disabled.
     fn place(&self, family: Family, key: &[u8]) -> Option<(&AlignedSet, u16)> {
         if self.sets.is_empty() {
             return None;
         }
-        // Keys that are chosen to meet in one set push each other out, and do no other harm.
+        // The hash does not need to resist collision attacks, because colliding keys only evict
+        // each other.
         let hash = xxh3_64_with_seed(key, family as u64);
         let place = ((u128::from(hash) * self.sets.len() as u128) >> 64) as usize;
         Some((&self.sets[place], hash as u16))
@@ -254,17 +268,19 @@ impl RowCache {
 }
 
 fn lock(set: &AlignedSet) -> MutexGuard<'_, Set> {
-    set.0.lock().expect("nobody panics with a set in hand")
+    set.0.lock().expect("row cache lock poisoned")
 }
 
-/// Asks the processor to load `value`, and does not wait for it. Stable Rust has the instruction for x86 only.
+/// Starts loading `value` into the CPU cache without waiting. Stable Rust only exposes the prefetch
+/// instruction on x86.
 fn prefetch<T: ?Sized>(value: &T) {
     let start = std::ptr::from_ref(value).cast::<i8>();
     let bytes = start.addr() % LINE_BYTES + size_of_val(value);
     for line in 0..bytes.div_ceil(LINE_BYTES).min(LINES_PREFETCHED) {
         let _address = start.wrapping_add(line * LINE_BYTES);
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: every x86-64 processor has the instruction, and it faults at no address.
+        // SAFETY: every x86-64 CPU supports the instruction, and it never faults, whatever the
+        // address.
         unsafe {
             use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
             _mm_prefetch::<_MM_HINT_T0>(_address);
@@ -273,7 +289,7 @@ fn prefetch<T: ?Sized>(value: &T) {
 }
 
 impl Set {
-    /// The rows that have `tag`.
+    /// Returns the indexes of the rows whose tag is `tag`.
     fn tagged(&self, tag: u16) -> impl Iterator<Item = usize> {
         let tags = self.tags[..self.rows.len()].iter().enumerate();
         tags.filter(move |(_, found)| **found == tag).map(|(i, _)| i)
@@ -283,7 +299,8 @@ impl Set {
         self.tagged(tag).find(|&i| self.rows[i].is_of(family, key))
     }
 
-    /// The row of a key, for a read of snapshot `number`; `None` if it does not hold there.
+    /// Returns the row for `key` and marks it as used, provided that the row is valid for snapshot
+    /// `number`.
     fn row(&mut self, tag: u16, family: Family, key: &[u8], number: u64) -> Option<&Row> {
         let i = self.find(tag, family, key)?;
         let row = &mut self.rows[i];
@@ -294,7 +311,8 @@ impl Set {
         Some(row)
     }
 
-    /// Replaces the row of a key, pushing out others if need be; `None` leaves it without one.
+    /// Replaces the row for `key`, evicting other rows if necessary. If `row` is `None`, only
+    /// removes the old row.
     fn put(&mut self, tag: u16, family: Family, key: &[u8], row: Option<Row>) {
         if let Some(i) = self.find(tag, family, key) {
             self.remove(i);
@@ -308,7 +326,7 @@ impl Set {
         self.rows.push(row);
     }
 
-    /// Removes the next row that was not used since the hand passed it last.
+    /// Evicts the next row that has not been used since the CLOCK hand last passed it.
     fn push_out(&mut self) {
         loop {
             self.hand = if self.hand + 1 < self.rows.len() { self.hand + 1 } else { 0 };
@@ -326,7 +344,8 @@ impl Set {
 }
 
 impl Row {
-    /// The value comes in two parts: its version, if it has one, and the rest. `None` if the row is too large to be kept.
+    /// Creates a row, or returns `None` if it would be too large to cache. `value` has two parts:
+    /// the version, which may be empty, and the payload.
     fn new(family: Family, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
         let [version, rest] = value.unwrap_or_default();
         let data = joined([&[family as u8], key, version, rest])?;
@@ -334,7 +353,8 @@ impl Row {
         Some(Row { data, since, key_len, referred_len: None, is_there, used: false })
     }
 
-    /// The same row with the value that its version refers to; `None` if that is too large to be kept.
+    /// Returns a copy of the row with the referred value appended, or `None` if it would be too
+    /// large to cache.
     fn with_referred(&self, referred: &[u8]) -> Option<Row> {
         let known = self.data.len() - self.referred_len();
         let data = joined([&self.data[..known], referred])?;
@@ -367,7 +387,7 @@ impl Row {
     }
 }
 
-/// The data of a row; `None` if they are too large for one.
+/// Concatenates `parts` into a row's data. Returns `None` if the row would be too large to cache.
 fn joined<const N: usize>(parts: [&[u8]; N]) -> Option<Box<[u8]>> {
     let bytes: usize = parts.iter().map(|part| part.len()).sum();
     (bytes + ROW_OVERHEAD <= ROW_BYTES_MAX).then(|| parts.concat().into_boxed_slice())
@@ -383,7 +403,7 @@ mod tests {
 
     const F: Family = Family::Default;
 
-    /// By key: the numbers of the batches that changed it, and what they left.
+    /// The write history of each key, as pairs of batch number and resulting value.
     type History = BTreeMap<u8, Vec<(u64, Option<Vec<u8>>)>>;
 
     fn some(value: &'static str) -> Option<Option<Bytes>> {
@@ -398,7 +418,7 @@ mod tests {
         cache.fill(F, b"gone", 5, None);
         assert_eq!((cache.get(F, b"k", 5), cache.get(F, b"k", 9)), (some("v"), some("v")));
         assert_eq!(cache.get(F, b"gone", 5), Some(None));
-        assert_eq!(cache.get(F, b"k", 4), None, "older snapshots may have had something else");
+        assert_eq!(cache.get(F, b"k", 4), None, "a row must not be visible to older snapshots");
         assert_eq!(cache.get(Family::Lock, b"k", 5), None);
         cache.write(F, b"k", 10, Some(b"w"));
         assert_eq!((cache.get(F, b"k", 9), cache.get(F, b"k", 10)), (None, some("w")));
@@ -434,7 +454,7 @@ mod tests {
             cache.fill(F, &i.to_be_bytes(), 1, Some(&value));
             assert!(
                 i % 16 != 0 || cache.get(F, &0_u32.to_be_bytes(), 1).is_some(),
-                "pushed out at {i}"
+                "the hot row was evicted at insert {i}"
             );
         }
         assert!((200 << 10) < cache.bytes() && cache.bytes() <= 256 << 10, "{}", cache.bytes());
@@ -450,7 +470,7 @@ mod tests {
         let put = |version, number, value| {
             cache.write(Family::Write, &stored(version), number, Some(value));
         };
-        put(50, 1, b"nobody has asked");
+        put(50, 1, b"not cached");
         assert_eq!(cache.newest(b"k", 1), None);
         cache.fill_newest(b"k", 1, Some(&(50, Bytes::from("a"))));
         put(40, 2, b"b");
@@ -459,9 +479,9 @@ mod tests {
         assert_eq!((cache.newest(b"k", 1), cache.newest(b"k", 3)), (None, newest.clone()));
         cache.write(Family::Write, &stored(30), 4, None);
         cache.write(Family::Write, &stored(50), 5, None);
-        assert_eq!(cache.newest(b"k", 5), newest, "others were removed");
+        assert_eq!(cache.newest(b"k", 5), newest, "deleting other versions must not affect the newest");
         cache.write(Family::Write, &stored(40), 6, None);
-        assert_eq!(cache.newest(b"k", 6), None, "the next one is not known");
+        assert_eq!(cache.newest(b"k", 6), None, "deleting the newest version must evict the row");
         cache.fill_newest(b"k", 6, None);
         cache.write(Family::Write, &stored(40), 7, None);
         assert_eq!(cache.newest(b"k", 7), Some(None));
@@ -479,7 +499,7 @@ mod tests {
         };
         let some = |value: &'static str| Some(Bytes::from(value));
         assert_eq!(value_of(50, 1, Some("a")), some("a"));
-        assert_eq!(value_of(50, 1, None), None, "nobody has asked for the version");
+        assert_eq!(value_of(50, 1, None), None, "the value must not be cached before its version");
         cache.fill_newest(b"k", 1, Some(&(50, Bytes::from("record"))));
         assert_eq!((value_of(50, 1, Some("a")), value_of(50, 1, None)), (some("a"), some("a")));
         assert_eq!(cache.newest(b"k", 1), Some(Some((50, Bytes::from("record")))));
@@ -494,10 +514,11 @@ mod tests {
         cache.fill_newest(b"l", 2, Some(&(1, Bytes::new())));
         let found = cache.value_of_or(b"l", 1, 2, || Ok(Some(large.clone())));
         assert_eq!(found.unwrap(), Some(large));
-        assert_eq!(cache.newest(b"l", 2), Some(Some((1, Bytes::new()))), "its version stays");
+        assert_eq!(cache.newest(b"l", 2), Some(Some((1, Bytes::new()))), "the version must stay cached");
     }
 
-    /// Readers at any snapshot, with their fills delayed at will, against the history of every key.
+    /// Checks reads at random snapshots, with arbitrarily delayed fills, against the write history
+    /// of each key.
     #[test]
     fn equals_the_history() {
         for seed in 0..50 {
@@ -539,7 +560,7 @@ mod tests {
                     }
                 }
             }
-            assert!(100 < hits, "seed {seed}: {hits} hits test nothing");
+            assert!(100 < hits, "seed {seed}: only {hits} cache hits, too few for a meaningful test");
         }
     }
 }

@@ -1,13 +1,15 @@
-//! An ordered map whose copies cost nothing: a B+ tree of shared nodes.
+//! A copy-on-write B+ tree, used as an ordered map with O(1) snapshots.
 //!
-//! Cloning a [`Tree`] copies one pointer. A change copies the nodes on the way from the root to its leaf if, and
-//! only if, another tree still shares them, and works in place otherwise. That gives snapshots that never change
-//! and writes of O(log n), whether snapshots live or not.
+//! Cloning a [`Tree`] copies one pointer. A write copies the nodes on the path from the root to the
+//! leaf only if another tree shares them, and otherwise updates them in place. Snapshots are
+//! therefore immutable, and writes take O(log n) time whether or not snapshots exist.
 //!
-//! Invariant: no node below the root is empty, and the bounds of an inner node part the keys of its children.
+//! Invariant: only the root may be empty, and the separator keys of an inner node partition the
+//! keys of its children.
 //!
-//! Every child carries the bytes below it, so that sizes of ranges and the middle of a range are walks down, too.
-//! The map knows nothing of families, batches or durability: that is up to those who have one.
+//! Each child pointer stores the total size of its subtree, so the size and the middle of a range
+//! can also be found in O(log n) time. Column families, batches and durability are left to the
+//! tree's users.
 
 mod cursor;
 mod inner;
@@ -23,16 +25,16 @@ use sorted::Sorted;
 
 use crate::batch::owned;
 
-/// Most entries of a leaf and most children of an inner node. Small enough that copying one is cheap, large enough
-/// that a million keys are four levels.
+/// The maximum number of entries in a leaf and of children in an inner node. It keeps nodes cheap
+/// to copy, while a million keys still fit in four levels.
 const FANOUT: usize = 32;
 
-/// Below this a node is merged into its neighbour, if both fit into one.
+/// A node with fewer items than this is merged with a sibling, if both fit in one node.
 const SPARSE: usize = FANOUT / 4;
 
-/// What a tree has under a key.
+/// A value that can be stored in a tree.
 pub(crate) trait Value: Clone {
-    /// Its bytes.
+    /// Returns the size of the value in bytes.
     fn len(&self) -> usize;
 }
 
@@ -55,7 +57,8 @@ impl<V: Value> Entry<V> {
     }
 }
 
-/// The entries of a leaf. They are shared, so that copying it touches no byte string.
+/// The entries of a leaf. They are reference-counted so that copying a leaf does not clone keys or
+/// values.
 type Leaf<V> = Sorted<Arc<Entry<V>>>;
 
 #[derive(Clone, Debug)]
@@ -64,14 +67,14 @@ pub(crate) enum Node<V> {
     Inner(Inner<V>),
 }
 
-/// The map.
+/// A copy-on-write ordered map from byte keys to values.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree<V> {
     root: Arc<Node<V>>,
     bytes: u64,
 }
 
-/// Where an entry is: its leaf and its place there.
+/// The position of an entry, as a leaf and an index into it.
 #[derive(Clone, Debug)]
 pub(crate) struct Position<V> {
     leaf: Arc<Node<V>>,
@@ -85,7 +88,7 @@ impl<V> Default for Tree<V> {
 }
 
 impl<V: Value> Tree<V> {
-    /// The value of `key`.
+    /// Returns the value of `key`, if it exists.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
         let mut node = &self.root;
         loop {
@@ -96,12 +99,12 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// Whether somebody has a copy.
+    /// Returns true if the root is shared with a clone of the tree.
     pub(crate) fn is_shared(&self) -> bool {
         1 < Arc::strong_count(&self.root)
     }
 
-    /// Sets `key` to `value`. The key is copied if it is new here and small.
+    /// Sets `key` to `value`. A new key is copied if it is small (see [`owned`]).
     pub(crate) fn insert(&mut self, key: &Bytes, value: V) {
         let (delta, right) = insert(&mut self.root, key, value);
         self.bytes = self.bytes.wrapping_add_signed(delta);
@@ -112,9 +115,9 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// Removes `key`, if it is there.
+    /// Removes `key`, if it exists.
     pub(crate) fn remove(&mut self, key: &[u8]) {
-        // Looking first keeps the removal of a missing key from copying nodes.
+        // Check first, so that removing a missing key does not copy any nodes.
         if self.get(key).is_none() {
             return;
         }
@@ -126,12 +129,12 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of the keys and values before `key`.
+    /// Returns the total size of the entries whose keys are less than `key`.
     pub(crate) fn bytes_before(&self, key: &[u8]) -> u64 {
         let (mut node, mut sum) = (&self.root, 0);
         loop {
@@ -149,19 +152,21 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// Bytes before `range`, and up to its end.
+    /// Returns the byte offsets of the start and end of `range`. Their difference is the size of
+    /// the range.
     pub(crate) fn span(&self, range: &KeyRange) -> (u64, u64) {
         let start = self.bytes_before(&range.start);
         let end = if range.end.is_empty() { self.bytes() } else { self.bytes_before(&range.end) };
         (start, end.max(start))
     }
 
-    /// The first entry of `range`.
+    /// Returns the position of the first entry in `range`.
     pub(crate) fn first_in(&self, range: &KeyRange) -> Option<Position<V>> {
         self.at_or_after(&range.start).filter(|first| range.contains(&first.entry().key))
     }
 
-    /// The entry that covers byte `offset` of all keys and values laid end to end; `None` behind the last one.
+    /// Returns the position of the entry that contains byte `offset`, counting over all keys and
+    /// values in order. Returns `None` if `offset` is past the end.
     pub(crate) fn at_byte(&self, mut offset: u64) -> Option<Position<V>> {
         let mut node = &self.root;
         loop {
@@ -179,33 +184,33 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// The first entry whose key is at or after `key`.
+    /// Returns the position of the first entry whose key is at or after `key`.
     pub(crate) fn at_or_after(&self, key: &[u8]) -> Option<Position<V>> {
         first_from(&self.root, key, |order| order == Ordering::Less)
     }
 
-    /// The first entry whose key is greater than `key`.
+    /// Returns the position of the first entry whose key is greater than `key`.
     pub(crate) fn after(&self, key: &[u8]) -> Option<Position<V>> {
         first_from(&self.root, key, |order| order != Ordering::Greater)
     }
 
-    /// The last entry whose key is at or before `key`.
+    /// Returns the position of the last entry whose key is at or before `key`.
     pub(crate) fn at_or_before(&self, key: &[u8]) -> Option<Position<V>> {
         last_until(&self.root, key, |order| order != Ordering::Greater)
     }
 
-    /// The last entry whose key is less than `key`.
+    /// Returns the position of the last entry whose key is less than `key`.
     pub(crate) fn before(&self, key: &[u8]) -> Option<Position<V>> {
         last_until(&self.root, key, |order| order == Ordering::Less)
     }
 
-    /// The last entry.
+    /// Returns the position of the last entry.
     pub(crate) fn last(&self) -> Option<Position<V>> {
         let mut node = &self.root;
         loop {
             match &**node {
                 Node::Inner(inner) => {
-                    node = &inner.children().last().expect("inner nodes have children").node
+                    node = &inner.children().last().expect("an inner node must have children").node
                 }
                 Node::Leaf(leaf) => {
                     let index = leaf.items().len().checked_sub(1)?;
@@ -217,12 +222,13 @@ impl<V: Value> Tree<V> {
 }
 
 impl<V: Value> Position<V> {
-    /// The entry.
+    /// Returns the entry at this position.
     pub(crate) fn entry(&self) -> &Arc<Entry<V>> {
         &self.leaf.entries()[self.index]
     }
 
-    /// Moves to the next entry of the tree that this position came from.
+    /// Returns the position of the next entry. `tree` must be the tree that this position came
+    /// from.
     pub(crate) fn next(&self, tree: &Tree<V>) -> Option<Position<V>> {
         if self.index + 1 < self.leaf.entries().len() {
             return Some(Position { leaf: self.leaf.clone(), index: self.index + 1 });
@@ -230,7 +236,8 @@ impl<V: Value> Position<V> {
         tree.after(&self.entry().key)
     }
 
-    /// Moves to the entry before, in the tree that this position came from.
+    /// Returns the position of the previous entry. `tree` must be the tree that this position came
+    /// from.
     pub(crate) fn prev(&self, tree: &Tree<V>) -> Option<Position<V>> {
         if 0 < self.index {
             return Some(Position { leaf: self.leaf.clone(), index: self.index - 1 });
@@ -257,11 +264,11 @@ impl<V: Value> Node<V> {
     fn entries(&self) -> &[Arc<Entry<V>>] {
         match self {
             Node::Leaf(leaf) => leaf.items(),
-            Node::Inner(_) => unreachable!("positions are in leaves"),
+            Node::Inner(_) => unreachable!("a position must point to a leaf"),
         }
     }
 
-    /// Cuts a full node in two, and returns the right half.
+    /// Splits the node if it exceeds [`FANOUT`], and returns the right half.
     fn split(&mut self) -> Option<Right<V>> {
         if self.len() <= FANOUT {
             return None;
@@ -279,17 +286,18 @@ impl<V: Value> Node<V> {
         Some(Right { bound, child: Child { bytes: node.bytes(), node: Arc::new(node) } })
     }
 
-    /// Takes over what the neighbour to the right holds; `bound` parts the two.
+    /// Appends the contents of the right sibling. `bound` is the separator key between the two
+    /// nodes.
     fn append(&mut self, bound: Bytes, right: &Node<V>) {
         match (self, right) {
             (Node::Leaf(left), Node::Leaf(right)) => left.extend(right.items()),
             (Node::Inner(left), Node::Inner(right)) => left.append(bound, right),
-            _ => unreachable!("neighbours are on one level"),
+            _ => unreachable!("siblings must be on the same level"),
         }
     }
 }
 
-/// Sets the value of an entry, and returns by how many bytes it has grown.
+/// Sets the value of an entry and returns the change in its size.
 fn set<V: Value>(entry: &mut Arc<Entry<V>>, value: V) -> i64 {
     let delta = value.len() as i64 - entry.value.len() as i64;
     match Arc::get_mut(entry) {
@@ -299,7 +307,8 @@ fn set<V: Value>(entry: &mut Arc<Entry<V>>, value: V) -> i64 {
     delta
 }
 
-/// The part that covers `offset`, which becomes the offset in that part.
+/// Returns the index of the part that contains `offset`, given the sizes of the parts. Updates
+/// `offset` to be relative to that part.
 fn skip(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<usize> {
     for (i, part) in parts.enumerate() {
         if *offset < part {
@@ -310,7 +319,8 @@ fn skip(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<usize> {
     None
 }
 
-/// Returns by how much the bytes below have changed, and the right half of the node if it was cut in two.
+/// Inserts an entry into the subtree at `node`. Returns the change in the subtree's size, and the
+/// right half of `node` if it was split.
 fn insert<V: Value>(node: &mut Arc<Node<V>>, key: &Bytes, value: V) -> (i64, Option<Right<V>>) {
     let node = Arc::make_mut(node);
     let delta;
@@ -338,7 +348,7 @@ fn insert<V: Value>(node: &mut Arc<Node<V>>, key: &Bytes, value: V) -> (i64, Opt
     (delta, node.split())
 }
 
-/// Returns by how much the bytes below have shrunk.
+/// Removes `key` from the subtree at `node` and returns the number of bytes removed.
 fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
     match Arc::make_mut(node) {
         Node::Leaf(leaf) => leaf.find(key).map_or(0, |i| leaf.remove(i).bytes()),
@@ -357,7 +367,7 @@ fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
     }
 }
 
-/// Makes one child of children `i` and `i + 1`, if they fit.
+/// Merges children `i` and `i + 1` if they fit in one node.
 fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     let children = inner.children();
     if FANOUT < children[i].node.len() + children[i + 1].node.len() {
@@ -369,7 +379,8 @@ fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     left.bytes += right.child.bytes;
 }
 
-/// The first entry whose comparison with `key` is not `before`.
+/// Returns the position of the first entry whose ordering relative to `key` does not satisfy
+/// `before`.
 fn first_from<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],
@@ -383,14 +394,15 @@ fn first_from<V: Value>(
             };
             (index < leaf.items().len()).then(|| Position { leaf: node.clone(), index })
         }
-        // The second child tried holds greater keys only, so at most two are.
+        // At most two children are searched, because all keys in the second one are greater than
+        // `key`.
         Node::Inner(inner) => inner.children()[inner.route(key)..]
             .iter()
             .find_map(|child| first_from(&child.node, key, before)),
     }
 }
 
-/// The last entry whose comparison with `key` is `within`.
+/// Returns the position of the last entry whose ordering relative to `key` satisfies `within`.
 fn last_until<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],
@@ -420,9 +432,9 @@ mod tests {
 
     use super::*;
 
-    /// Checks the invariant of the module documentation and returns the bytes below.
+    /// Checks the tree invariants for the subtree at `node` and returns its size in bytes.
     fn check(node: &Node<Bytes>, low: Option<&Bytes>, high: Option<&Bytes>, is_root: bool) -> u64 {
-        assert!(is_root || 0 < node.len(), "an empty node");
+        assert!(is_root || 0 < node.len(), "only the root may be empty");
         assert!(node.len() <= FANOUT);
         match node {
             Node::Leaf(leaf) => {

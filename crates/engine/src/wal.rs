@@ -1,23 +1,26 @@
-//! Makes sure of RocksDB's journals before RocksDB reads them.
+//! Validates and repairs RocksDB's WAL files before RocksDB opens them.
 //!
-//! **A journal ends where it has a hole.** A power cut may leave the pages that were not synced in any combination.
-//! RocksDB takes zeros where it expects a record for space that it has reserved, goes on behind them, and may find
-//! another one: then batches in the middle are missing without a word. Nobody was told that what follows a hole is
-//! durable. So the journal is cut there, behind the first byte of a record: that is what RocksDB takes for a loss,
-//! behind which it reads nothing, also of later journals (recovery to a point in time).
+//! **A WAL is truncated at its first hole.** After a power failure, any subset of the unsynced
+//! pages may be on disk. RocksDB treats zeros in place of a record as preallocated space and skips
+//! them. If it then finds another record, it silently loses the batches in between. Nothing after a
+//! hole was acknowledged as durable, so this module truncates the WAL there, keeping one byte of
+//! the torn record. RocksDB treats that byte as an incomplete record, and point-in-time recovery
+//! then ignores everything after it, including later WALs.
 //!
-//! **Other damage is refused** if sound records follow, in this journal or in a later one: that kind of recovery would drop
-//! them, though somebody may have been told that they are durable. The last record of all may have been cut short by
-//! whatever ended the process, and is cut away.
+//! **Other corruption is an error** if valid records follow it in the same WAL, or if a later WAL
+//! exists. Point-in-time recovery would drop those records even though they may have been
+//! acknowledged as durable. A corrupt record at the end of the newest WAL may be a torn write, and
+//! is truncated.
 //!
-//! **A creation that was cut short is begun again.** Killed before its first journal is there, RocksDB refuses what it
-//! has made, as if the journal were lost.
+//! **An interrupted database creation is restarted.** If RocksDB is killed before it creates its
+//! first WAL, it would later reject the database as having lost its WAL.
 //!
-//! What RocksDB finds needs no second sync, as with fjall: it makes tables of it before it is open, and a new manifest.
+//! Unlike with fjall, the recovered data does not need to be synced again. RocksDB flushes it to
+//! SSTs and writes a new manifest while opening the database.
 //!
-//! The layout is that of RocksDB's log format: blocks of 32 KiB with records of
-//! `masked CRC32C u32 | length u16 | type u8 | payload`, little-endian. The checksum begins with the type. Fewer than
-//! seven bytes at the end of a block are none.
+//! RocksDB's log format consists of 32 KiB blocks. Each block holds little-endian records of the
+//! form `masked CRC32C u32 | length u16 | type u8 | payload`. The checksum covers the type and the
+//! payload. If fewer than seven bytes remain in a block, they are padding.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -30,29 +33,31 @@ use crate::{Error, Result};
 
 const BLOCK: usize = 32 << 10;
 
-/// Bytes before the payload.
+/// The size of a record header.
 const HEADER: usize = 7;
 
-/// What a disk writes as a whole.
+/// The size of a disk sector, the unit of atomic writes.
 const SECTOR: usize = 512;
 
-/// Names the manifest, and makes a folder a database.
+/// The file that names the current manifest. RocksDB treats a directory with this file as an
+/// existing database.
 const CURRENT: &str = "CURRENT";
 
-/// What a journal is like.
+/// The result of scanning a WAL file.
 #[derive(Debug, PartialEq)]
 enum Contents {
-    /// Sound up to its end, where a record may be cut short.
+    /// All records are valid, except that the last one may be incomplete.
     Sound,
-    /// Something did not get to the disk of a record that begins here.
+    /// Part of the record at this offset never reached the disk.
     Hole(u64),
-    /// A record that begins here is not what was written, and there are sound ones behind it.
+    /// The record at this offset is corrupt, and valid records follow it.
     Damaged(u64),
-    /// Likewise, and nothing sound is behind it.
+    /// The record at this offset is corrupt, and no valid record follows it.
     DamagedEnd(u64),
 }
 
-/// Makes the database in `dir` ready for RocksDB, if there is one.
+/// Validates and repairs the database in `dir`, if there is one, so that RocksDB can open it
+/// safely.
 pub(crate) fn prepare(dir: &Path) -> Result<()> {
     let journals = files(dir, "log").map_err(failed(dir))?;
     if journals.is_empty() && files(dir, "sst").map_err(failed(dir))?.is_empty() {
@@ -66,12 +71,13 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
         match look(&path).map_err(failed(&path))? {
             Contents::Sound => {}
             Contents::Hole(start) => cut(&path, start + 1).map_err(failed(&path))?,
-            // Cut, so that it is no damage in the middle for the next start, which may find a newer journal.
+            // Truncate the record now. The next startup may find a newer WAL, and would then treat
+            // the record as corruption in the middle of the log.
             Contents::DamagedEnd(start) if Some(&path) == newest.as_ref() => {
                 cut(&path, start + 1).map_err(failed(&path))?;
             }
             Contents::Damaged(start) | Contents::DamagedEnd(start) => {
-                let detail = format!("at offset {start}: the checksum of a record is another one");
+                let detail = format!("at offset {start}: WAL record checksum mismatch");
                 return Err(Error::Corrupt { path, detail });
             }
         }
@@ -81,10 +87,10 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
-    move |source| Error::Io { operation: "check of the journal", path, source: Arc::new(source) }
+    move |source| Error::Io { operation: "WAL validation", path, source: Arc::new(source) }
 }
 
-/// The numbered files of a kind, in their order.
+/// Returns the numbered files in `dir` that have the given extension, sorted by number.
 fn files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -134,7 +140,7 @@ fn look(journal: &Path) -> io::Result<Contents> {
     }
 }
 
-/// A part of a batch that lies in one block.
+/// The state of a physical record, which is the fragment of a batch stored in one block.
 #[derive(Debug, PartialEq)]
 enum Record {
     Sound,
@@ -142,8 +148,8 @@ enum Record {
     Damaged,
 }
 
-/// Reads what begins at a place of a block, and tells where the next one may begin. `None`: nothing more is in it, or
-/// only the beginning of a record at the end of the journal.
+/// Checks the record at offset `at` of a block, and returns its state and the offset of the next
+/// record. Returns `None` at the end of the block, or if the WAL ends with an incomplete record.
 fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
     let header = block.get(at..at + HEADER)?;
     let masked = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
@@ -154,14 +160,15 @@ fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
         Some(_) if has_hole(block, at, end) => Some((Record::Hole, end)),
         Some(_) => Some((Record::Damaged, end)),
         None if block.len() < BLOCK => None,
-        // The length is damaged, or half of it is missing.
+        // The record would overrun the block, so its length field is corrupt or partly unwritten.
         None if has_hole(block, at, at + HEADER) => Some((Record::Hole, BLOCK)),
         None => Some((Record::Damaged, BLOCK)),
     }
 }
 
-/// Whether a sector in which a record lies has only zeros, or only zeros from the record on: it has never got to the
-/// disk, or not since the record was written. So does one for which the user wrote nothing else.
+/// Returns true if any sector that the record overlaps is all zeros, ignoring bytes before the
+/// record. Such a sector was not written to disk after the record was appended. A sector of user
+/// data that is all zeros also counts as a hole.
 fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     let mut from = at;
     while from < end {
@@ -174,7 +181,8 @@ fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     false
 }
 
-/// RocksDB turns checksums that it stores, so that those of data with checksums in them are no special case.
+/// Reverses RocksDB's CRC masking. RocksDB masks stored checksums because computing the CRC of data
+/// with embedded CRCs is problematic.
 fn unmasked(crc: u32) -> u32 {
     crc.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
@@ -183,7 +191,8 @@ fn unmasked(crc: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// A journal with batches of so many bytes, as RocksDB writes it, and where they begin.
+    /// Encodes a WAL in RocksDB's format with batches of the given sizes. Returns the WAL and the
+    /// offset of each batch.
     fn journal(batches: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut out, mut starts) = (Vec::new(), Vec::new());
         for (number, &bytes) in (1..).zip(batches) {
@@ -242,7 +251,7 @@ mod tests {
             holed[page * 4096..][..4096].fill(0);
             let Contents::Hole(start) = look_at(&holed) else { panic!("page {page}") };
             assert!(start as usize <= page * 4096 + 4095, "page {page}: {start}");
-            // Whole batches before the page stay.
+            // Complete batches before the zeroed page must be kept.
             let torn = starts.iter().rfind(|begin| **begin <= page * 4096).unwrap();
             assert!(*torn <= start as usize, "page {page}: {start}");
         }
@@ -251,7 +260,8 @@ mod tests {
     #[test]
     fn a_journal_ends_where_the_disk_has_an_older_page() {
         let (bytes, starts) = journal(&BATCHES);
-        // That page was written when the batches before had been, and those behind it since.
+        // Simulate a page that was last written back before this batch was appended, while later
+        // pages are up to date.
         for start in &starts[1..4] {
             let mut holed = bytes.clone();
             holed[*start..start.next_multiple_of(4096)].fill(0);
@@ -277,13 +287,13 @@ mod tests {
     #[test]
     fn other_damage_is_refused_unless_it_is_at_the_very_end() {
         let (bytes, starts) = journal(&BATCHES);
-        // The last record of a batch that lies in several blocks.
+        // The offset of the last record of the final batch, which spans several blocks.
         let last = bytes.len() / BLOCK * BLOCK;
         let is_refused = |batch: usize| Contents::Damaged(starts[batch] as u64);
         for (at, expected) in [
             (starts[0] + 50, is_refused(0)),
             (starts[1] + 100, is_refused(1)),
-            // A length and a type.
+            // Corrupt a length field, then a type field.
             (starts[1] + 5, is_refused(1)),
             (starts[3] + 6, is_refused(3)),
             (bytes.len() - 10, Contents::DamagedEnd(last as u64)),

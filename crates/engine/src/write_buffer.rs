@@ -1,15 +1,18 @@
-//! Writes that wait in memory in front of an engine, until there are enough of them.
+//! An in-memory write buffer in front of an on-disk engine.
 //!
-//! A store whose own log can repeat everything since the last sync needs no second log for it. So writes change trees in
-//! memory (`tree.rs`), and once there are some mebibytes, one batch below takes what they have come to: sorted, each key
-//! once. That is cheaper than the same writes one by one, which are each written to the engine's journal and looked up
-//! in its memtable, and it takes overwritten and short-lived keys from the tables.
+//! A store can replay everything since the last sync from its Raft log, so it does not need each
+//! write to go through the engine's WAL. Writes therefore go to in-memory trees (`tree.rs`). Once a
+//! few MiB have accumulated, the buffer is drained: its net changes are written to the backing
+//! engine as one sorted batch with each key at most once. This is cheaper than appending each write
+//! to the WAL and inserting it into the memtable. It also keeps overwritten and short-lived keys
+//! out of the SSTs.
 //!
-//! The newest writes are in one [`Layer`] above the engine. While a batch of them is on its way down it is a layer of its
-//! own, with a new one above. The batch takes effect as a whole, so that a crash leaves a prefix of all writes (contract
-//! point 2), but here the death of the process is such a crash, too.
+//! New writes go to a [`Layer`] on top of a snapshot of the backing engine. While a layer is being
+//! drained, a new layer on top of it takes the writes. Each drain is one atomic batch, so a crash
+//! preserves a prefix of all writes (contract point 2). Unlike with an unbuffered engine, a process
+//! crash also loses unsynced writes.
 //!
-//! When nobody writes any more, everything becomes tables: that gives the memory back.
+//! When writes stop, everything is flushed to SSTs to release the memory.
 
 mod below;
 mod change;
@@ -51,66 +54,72 @@ use crate::{
     tree::{Cursor, Entry, Tree},
 };
 
-/// What a change takes beside its key and value: its entry, its place in a node, what the allocator adds.
+/// The memory used by a buffered change in addition to its key and value: the entry, its slot in a
+/// tree node and allocator overhead.
 const CHANGE_OVERHEAD: usize = 128;
 
-/// After so long without a write everything becomes tables, ...
+/// The buffer is flushed to SSTs after this long without a write.
 const QUIET: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
 
-/// ... if this much was written since it was last so.
+/// An idle flush only happens if at least this many bytes were written since the last flush.
 const QUIET_BYTES_MIN: usize = 1 << 20;
 
-/// Most reads have ended after so many milliseconds.
+/// How long to wait for readers to release a drained layer, in milliseconds. Most reads finish
+/// within this time.
 const READERS_GONE_AFTER: u32 = 50;
 
-/// So many writes after a read show the next reader what they did. Otherwise he finds out himself: a tree that nobody looks
-/// at is changed in place.
+/// After a snapshot is requested, this many writes publish a new snapshot eagerly. Later writes
+/// leave publishing to the next reader, because an unshared tree can be updated in place.
 const WRITES_SHOWN: u32 = 64;
 
-/// A batch of more changes shows readers first what there was before it: nobody waits until it is in the trees.
+/// A batch with more operations than this first publishes all earlier writes, so that readers do
+/// not block while it is applied.
 const CHANGES_MANY: usize = 1_000;
 
-/// A batch that takes more than this, and more than the whole buffer, goes down before its writer returns. It is in memory three
-/// times on that way, and a small store has no room for the next one meanwhile.
+/// A batch larger than both this and the buffer's capacity is drained before the write returns.
+/// Draining holds three copies of it in memory, which leaves a small store no memory for another
+/// such batch.
 const WRITE_THROUGH_BYTES: usize = 16 << 20;
 
-/// An engine behind a buffer.
+/// An [`Engine`] that buffers writes in memory before applying them to a backing engine.
 pub(crate) struct WriteBuffer {
     core: Arc<Core>,
     drainer: Option<JoinHandle<()>>,
 }
 
-/// What the engine and its thread share.
+/// State shared by the write buffer and its drain thread.
 struct Core {
     engine: Arc<dyn Engine>,
     dir: PathBuf,
-    /// Bytes of writes at which they go down.
+    /// The buffer size in bytes that triggers a drain.
     limit: usize,
     rows: Arc<RowCache>,
     writer: Mutex<Writer>,
-    /// Rings when there is something to drain, when there is room again, and at the end.
+    /// Notified when there is data to drain, when capacity becomes available and on shutdown.
     bell: Condvar,
-    /// Which short-lived keys are in the engine. Held by whoever changes what is there.
+    /// The lock keys in the backing engine. The mutex also serializes drains and reloads of the
+    /// backing snapshot.
     shortlived: Mutex<Shortlived>,
     published: ArcSwap<View>,
-    /// The number of the last batch.
+    /// The sequence number of the last batch.
     written: AtomicU64,
-    /// How many of the next writes are published at once.
+    /// The number of upcoming writes that will publish a snapshot eagerly.
     shown: AtomicU32,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
 }
 
-/// What writers take turns on.
+/// State protected by the writer lock.
 struct Writer {
     newest: Layer,
-    /// What is on its way down: the changes of the layer below the newest.
+    /// The changes of the layer that is currently being drained, if any.
     drained: Option<Families<Change>>,
-    /// Counts how often something came below the newest layer.
+    /// Incremented whenever a drain or bulk load changes the data beneath the newest layer.
     layers: u64,
-    /// What the writes into the newest layer took, overwritten ones included: so much is repeated after a crash.
+    /// The size of all writes to the newest layer. Overwritten values count too, because they are
+    /// replayed after a crash.
     bytes: usize,
-    /// Likewise, since everything was in tables.
+    /// The size of all writes since the last flush to SSTs, counted like `bytes`.
     unflushed: usize,
     number: u64,
     stalls: Stalls,
@@ -118,13 +127,13 @@ struct Writer {
 }
 
 impl Writer {
-    /// Bytes of keys and values that the engine below does not have yet.
+    /// Returns the size of the keys and values not yet written to the backing engine.
     fn waiting(&self) -> u64 {
         self.newest.changes.bytes() + self.drained.as_ref().map_or(0, Families::bytes)
     }
 }
 
-/// A snapshot.
+/// A snapshot of the write buffer and its backing engine.
 struct View {
     layer: Layer,
     number: u64,
@@ -132,7 +141,7 @@ struct View {
 }
 
 impl WriteBuffer {
-    /// Puts a buffer in front of `engine`, whose folder is `dir`.
+    /// Creates a write buffer in front of `engine`, which stores its files in `dir`.
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         dir: &Path,
@@ -172,7 +181,7 @@ impl WriteBuffer {
             move || drop(core.drain_when_due())
         });
         let drainer = drainer.map_err(|error| Error::Io {
-            operation: "start of a thread",
+            operation: "thread creation",
             path: dir.to_owned(),
             source: Arc::new(error),
         })?;
@@ -181,28 +190,30 @@ impl WriteBuffer {
 }
 
 impl Drop for WriteBuffer {
-    /// Leaves everything with the engine.
+    /// Stops the drain thread and drains the remaining writes to the backing engine.
     fn drop(&mut self) {
         self.core.writer().is_closed = true;
         self.core.bell.notify_all();
         if let Some(drainer) = self.drainer.take() {
             drop(drainer.join());
         }
-        // Whoever needed it to be durable has synced.
+        // Errors can be ignored, because a caller that needed durability has already called `sync`.
         drop(self.core.drain());
     }
 }
 
 impl Core {
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().expect("no writer panics")
+        self.writer.lock().expect("writer lock poisoned")
     }
 
     fn shortlived(&self) -> MutexGuard<'_, Shortlived> {
-        self.shortlived.lock().expect("no drainer panics")
+        self.shortlived.lock().expect("drain lock poisoned")
     }
 
-    /// The body of the thread: what is much goes down, and everything when nobody writes. After an error every call says so.
+    /// Runs the drain thread. It drains the buffer when it reaches the limit, and flushes
+    /// everything when writes stop. An error ends the thread, and the poisoned backing engine
+    /// reports it on every later call.
     fn drain_when_due(&self) -> Result<()> {
         let mut writer = self.writer();
         while !writer.is_closed {
@@ -211,13 +222,14 @@ impl Core {
                 self.free(self.drain()?);
                 writer = self.writer();
             } else if writer.unflushed < QUIET_BYTES_MIN {
-                writer = self.bell.wait(writer).expect("no writer panics");
+                writer = self.bell.wait(writer).expect("writer lock poisoned");
             } else {
                 let number = writer.number;
-                // The bell also rings for others.
+                // The condvar is shared with other events, so keep waiting until a write or
+                // shutdown.
                 let is_calm = |writer: &mut Writer| writer.number == number && !writer.is_closed;
                 let waited = self.bell.wait_timeout_while(writer, QUIET, is_calm);
-                let (back, waited) = waited.expect("no writer panics");
+                let (back, waited) = waited.expect("writer lock poisoned");
                 writer = back;
                 if waited.timed_out() && self.has_room_for_tables(&writer) {
                     drop(writer);
@@ -229,27 +241,30 @@ impl Core {
         Ok(())
     }
 
-    /// The failure of the engine, if it has one: it answers nothing else from then on.
+    /// Returns an error if the backing engine is poisoned.
     fn check(&self) -> Result<()> {
         self.engine.snapshot().map(drop)
     }
 
-    /// Frees changes that are in the engine below. Who lets go of them last does that, which takes as long as some hundred gets: so
-    /// readers that began before come to their end first. Those that take long have threads where it does no harm.
+    /// Frees a drained layer, after waiting briefly for readers to release it.
+    ///
+    /// The last holder of a layer pays for freeing it, which takes as long as a few hundred point
+    /// reads. Waiting spares short reads that cost. Long reads run on threads where the cost does
+    /// not matter.
     fn free(&self, drained: Families<Change>) {
         let mut writer = self.writer();
         for _ in 0..READERS_GONE_AFTER {
             if !drained.are_shared() {
                 break;
             }
-            // The bell rings for others.
+            // Use the condvar as a 1 ms sleep that releases the lock, and ignore notifications.
             let waited = self.bell.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
-            writer = waited.expect("no writer panics").0;
+            writer = waited.expect("writer lock poisoned").0;
         }
         drop(writer);
     }
 
-    /// Returns when everything that was written before the call is in the engine below: what that was.
+    /// Writes all earlier changes to the backing engine and returns the drained changes.
     fn drain(&self) -> Result<Families<Change>> {
         let mut shortlived = self.shortlived();
         self.check()?;
@@ -274,7 +289,7 @@ impl Core {
         let done = done.map(|snapshot| {
             writer.newest.below = Below::new(snapshot, shortlived.clone());
             writer.drained = None;
-            // What was published last would keep the old layers.
+            // Republish, because the previous snapshot would pin the old layers.
             self.publish(&writer);
         });
         drop(writer);
@@ -282,31 +297,34 @@ impl Core {
         done.map(|()| changes)
     }
 
-    /// Makes tables of everything that was written before the call.
+    /// Flushes all earlier writes to SSTs.
     fn flush(&self) -> Result<()> {
         self.writer().unflushed = 0;
         self.drain()?;
         self.engine.flush()?;
         self.refresh()?;
-        // The snapshot of before has held back what the engine would have let go of (`fjall.rs`).
+        // Flush again, because the previous snapshot kept the engine from releasing the flushed
+        // memtables (see `fjall.rs`).
         self.engine.flush()
     }
 
-    /// Whether the disk has room for tables of everything that is in memory, and for the journal before that. A disk that
-    /// fills up in the middle stops the engine for good.
+    /// Returns true if the disk has enough space to write all in-memory data to the WAL and then to
+    /// SSTs. Running out of space during a flush would poison the engine.
     fn has_room_for_tables(&self, writer: &Writer) -> bool {
         let (capacity, available) = disk_space(&self.dir);
         let needed = 2 * writer.waiting() + self.engine.statistics().memory_bytes;
         capacity == 0 || needed + limits::DISK_LAST_RESERVE_BYTES / 2 <= available
     }
 
-    /// Whether as much waits as may: twice the limit, what is on its way down included.
+    /// Returns true if the buffer is at capacity. The capacity is twice the limit, and a layer
+    /// being drained counts as half of it.
     fn has_no_room(&self, writer: &Writer) -> bool {
         let most = if writer.drained.is_some() { self.limit } else { 2 * self.limit };
         most <= writer.bytes
     }
 
-    /// Waits until the buffer takes another write, and counts the wait.
+    /// Blocks until the buffer can take another write and returns the writer lock. A wait is
+    /// recorded as a write stall.
     fn writer_with_room(&self) -> Result<MutexGuard<'_, Writer>> {
         let mut writer = self.writer();
         if !self.has_no_room(&writer) {
@@ -316,7 +334,7 @@ impl Core {
         let began = clock.monotonic();
         writer.stalls.count += 1;
         while self.has_no_room(&writer) {
-            writer = self.bell.wait(writer).expect("no writer panics");
+            writer = self.bell.wait(writer).expect("writer lock poisoned");
             self.check()?;
         }
         let waited = clock.monotonic().saturating_sub(began);
@@ -345,7 +363,7 @@ impl Core {
         let is_worth_it = was_little && QUIET_BYTES_MIN <= writer.unflushed;
         let number = writer.number;
         if writer.layers != layers {
-            are_below.clear(); // that was another layer
+            are_below.clear(); // the base changed since the lookup
         }
         let mut are_below = are_below.into_iter();
         for op in batch.into_ops() {
@@ -382,8 +400,9 @@ impl Core {
         Ok(())
     }
 
-    /// For each put of a short-lived key whether there is one below the newest layer, and which layer that is. Looks
-    /// while others write.
+    /// For each lock that `batch` puts, checks whether the key exists beneath the newest layer.
+    /// Also returns the generation for which the results are valid. The lookups do not hold the
+    /// writer lock.
     fn look_below(&self, batch: &WriteBatch) -> Result<(u64, Vec<bool>)> {
         let puts = batch.ops().iter().filter_map(|op| match op {
             Op::Put(SHORTLIVED, key, _) => Some(key),
@@ -401,7 +420,7 @@ impl Core {
         Ok((layers, are_below.collect::<Result<_>>()?))
     }
 
-    /// Shows what has come into the engine below past this buffer.
+    /// Publishes data that was bulk-loaded directly into the backing engine.
     fn show_loaded(&self) -> Result<()> {
         self.look_again(|writer| {
             writer.layers += 1;
@@ -411,14 +430,17 @@ impl Core {
         })
     }
 
-    /// Lets go of what the engine has put in other places.
+    /// Replaces the backing snapshot, which releases the memtables and SSTs that the old one
+    /// pinned.
     fn refresh(&self) -> Result<()> {
         self.look_again(|_| ())
     }
 
-    /// Takes another snapshot of the engine, and has `note` say what is new there.
+    /// Takes a new snapshot of the backing engine, calls `update` on the writer state and publishes
+    /// the result.
     fn look_again(&self, note: impl FnOnce(&mut Writer)) -> Result<()> {
-        // What is on its way down may have been seen there without it.
+        // Exclude concurrent drains, which could otherwise install a snapshot that predates this
+        // one.
         let mut shortlived = self.shortlived();
         let below = Below::of(&*self.engine)?;
         *shortlived = below.shortlived();
@@ -429,7 +451,7 @@ impl Core {
         Ok(())
     }
 
-    /// Lets readers see everything that was written.
+    /// Publishes a snapshot of all writes so far.
     fn publish(&self, writer: &Writer) -> Arc<View> {
         let (layer, number) = (writer.newest.clone(), writer.number);
         let view = Arc::new(View { layer, number, rows: self.rows.clone() });
@@ -437,7 +459,7 @@ impl Core {
         view
     }
 
-    /// Everything that was written before the call.
+    /// Returns a snapshot that includes all earlier writes, publishing a new one if necessary.
     fn view(&self) -> Arc<View> {
         if self.shown.load(Ordering::Relaxed) < WRITES_SHOWN {
             self.shown.store(WRITES_SHOWN, Ordering::Relaxed);
@@ -451,7 +473,7 @@ impl Core {
     }
 }
 
-/// What has become of the changes, in one batch.
+/// Converts a layer's net changes into a single write batch.
 fn batch_of(changes: &Families<Change>) -> WriteBatch {
     let mut batch = WriteBatch::of_owned();
     for family in Family::ALL {
@@ -487,7 +509,7 @@ impl Engine for WriteBuffer {
         if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
             return Ok(());
         }
-        // What was deleted there before must not hide them.
+        // Drain first, so that buffered deletes do not hide the loaded pairs.
         self.core.drain()?;
         self.core.engine.load(family, pairs)?;
         self.core.show_loaded()
@@ -525,13 +547,14 @@ impl Engine for WriteBuffer {
     }
 
     fn headroom(&self) -> u64 {
-        // In the journal, and as tables, which are merged then.
+        // Buffered data is written twice, to the WAL and then to SSTs.
         2 * self.core.writer().waiting() + self.core.engine.headroom()
     }
 
     fn make_room(&self) {
         self.core.engine.make_room();
-        // What merges have left behind is held by the snapshot that lies below, until everything has become tables.
+        // The backing snapshot pins SSTs that compactions have made obsolete. Schedule an idle
+        // flush, which replaces that snapshot.
         let mut writer = self.core.writer();
         if writer.unflushed < QUIET_BYTES_MIN {
             writer.unflushed = QUIET_BYTES_MIN;
@@ -567,7 +590,8 @@ impl fmt::Debug for WriteBuffer {
 impl Snapshot for View {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         if family == SHORTLIVED {
-            // There are few, and mostly not this one: that is seen at once.
+            // Bypass the row cache. Locks are few and the key usually has none, which the layers
+            // can tell quickly.
             return self.layer.get(family, key);
         }
         if let Some(known) = self.rows.get(family, key, self.number) {

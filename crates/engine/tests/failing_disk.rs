@@ -1,9 +1,10 @@
-//! Syncs that fail once, at each place where an engine syncs; then a power cut, or a restart and then a power cut.
-//! Whatever an engine has said to be durable is there.
+//! Injects a single fsync failure at various points in an engine's workload. The failure is
+//! followed by a power failure, or by a restart and then a power failure. Every write that the
+//! engine reported as durable must survive.
 //!
-//! A program of its own: it answers for the C library.
+//! This is a separate test binary because it overrides libc functions.
 #![cfg(any(feature = "fjall", feature = "rocksdb"))]
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     fs::{self, File},
@@ -19,17 +20,19 @@ use runtime::testing::FailingDisk;
 
 runtime::answer_for_the_disk!();
 
-/// Of so many syncs one fails, in a life of its own.
+/// A failure is injected at every `STEP`-th fsync, each in a separate run.
 const STEP: usize = 3;
 
 fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
     engine::open(kind, dir, &Options::default())
 }
 
-/// Lets the process that `work` belongs to meet a failing sync, after `successes` others, and die; the machine loses
-/// its power right then, or under the next process. Returns whether the sync came.
+/// Runs `work` with an fsync failure injected after `successes` successful fsyncs, then kills the
+/// simulated process. Checks recovery from a power failure both immediately and after a restart.
+/// Returns whether the injected failure was reached.
 ///
-/// `work` tells how many batches are durable as soon as it knows.
+/// `work` must update its second argument to the number of durable batches as soon as the engine
+/// acknowledges them.
 fn live_and_die(
     kind: Kind,
     successes: u64,
@@ -40,14 +43,14 @@ fn live_and_die(
     let dir = live.join("engine");
     fs::create_dir_all(&dir).unwrap();
     let disk = FailingDisk::new(&live).unwrap();
-    // That the folder is there is its owner's business.
+    // The engine's caller is responsible for making the directory itself durable.
     File::open(&live).unwrap().sync_all().unwrap();
 
     let mut durable = 0;
     disk.fail_sync(successes);
     let first = open(kind, &dir);
     if let Ok(engine) = &first {
-        // An error is no news: nobody believes the engine from then on.
+        // An error is expected. The engine acknowledges nothing after it.
         drop(work(&**engine, &mut durable));
     }
     let has_failed = disk.has_failed();
@@ -59,23 +62,23 @@ fn live_and_die(
         let engine = open(kind, &dir.join("engine"));
         let engine = engine.unwrap_or_else(|error| panic!("{case}, {when}: {error}"));
         let found = count_numbered(&*engine).unwrap();
-        assert!(durable <= found, "{case}, {when}: {found} of {durable}");
+        assert!(durable <= found, "{case}, {when}: recovered {found} batches, expected at least {durable}");
         (engine, found)
     };
     disk.cut_power(&at_once).unwrap();
-    drop(open(&at_once, "a power cut"));
+    drop(open(&at_once, "after a power failure"));
 
     disk.restart();
-    let (engine, found) = open(&live, "a restart");
+    let (engine, found) = open(&live, "after a restart");
     write_numbered(&*engine, found).unwrap();
     engine.sync().unwrap();
     disk.cut_power(&after).unwrap();
     drop(engine);
-    assert_eq!(open(&after, "a restart and a power cut").1, found + 1, "{case}");
+    assert_eq!(open(&after, "after a restart and a power failure").1, found + 1, "{case}");
     has_failed
 }
 
-/// Some of everything that syncs.
+/// Runs a workload that includes syncs, flushes and a compaction.
 fn live(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
     for number in 0..12 {
         write_numbered(engine, number)?;
@@ -92,7 +95,7 @@ fn live(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
 fn no_sync_is_taken_for_a_good_one_that_was_none(kind: Kind) {
     let (mut failed, mut losses) = (0, 0);
     for syncs in (0..).step_by(STEP) {
-        // All of them say what is wrong.
+        // Continue after a failing case, so that every case prints its error.
         match std::panic::catch_unwind(|| live_and_die(kind, syncs, live)) {
             Ok(false) => break,
             Ok(true) => {}
@@ -101,7 +104,7 @@ fn no_sync_is_taken_for_a_good_one_that_was_none(kind: Kind) {
         assert!(losses < 20);
         failed += 1;
     }
-    println!("{failed} syncs of {kind} failed");
+    println!("injected {failed} fsync failures into {kind}");
     assert!(10 < failed, "{failed}");
     assert_eq!(losses, 0);
 }

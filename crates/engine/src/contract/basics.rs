@@ -1,4 +1,4 @@
-//! Batches, snapshots, restarts.
+//! Contract tests for batches, snapshots and restarts.
 
 use std::sync::{
     Arc,
@@ -11,8 +11,9 @@ use types::{ErrorClass, KeyRange};
 use super::{Subject, get, keys, pairs, put};
 use crate::{Engine, Error, Family, KEY_BYTES_MAX, WriteBatch};
 
-/// A batch over all families is there as a whole, under the same key in each.
-pub fn a_batch_spans_families(subject: &dyn Subject) {
+/// Checks that one batch can write the same key to every column family, and that an older snapshot
+/// sees none of it.
+pub fn batch_spans_column_families(subject: &dyn Subject) {
     let engine = subject.open();
     let before = engine.snapshot().unwrap();
     let mut batch = WriteBatch::new();
@@ -27,8 +28,8 @@ pub fn a_batch_spans_families(subject: &dyn Subject) {
     engine.write(WriteBatch::new()).unwrap();
 }
 
-/// Within a batch and between batches.
-pub fn the_last_change_of_a_key_wins(subject: &dyn Subject) {
+/// Checks that the last write to a key wins, both within a batch and across batches.
+pub fn last_write_to_key_wins(subject: &dyn Subject) {
     let engine = subject.open();
     let mut batch = WriteBatch::new();
     batch.put(Family::Default, "twice", "1");
@@ -56,8 +57,9 @@ pub fn the_last_change_of_a_key_wins(subject: &dyn Subject) {
     assert_eq!(get(&*engine, Family::Default, b"twice").unwrap(), "3");
 }
 
-/// No value and an empty one are two things, in memory, in tables and for cursors.
-pub fn an_empty_value_is_a_value(subject: &dyn Subject) {
+/// Checks that an empty value is distinct from a missing key, for point reads and iterators, before
+/// and after a flush.
+pub fn empty_value_differs_from_missing_key(subject: &dyn Subject) {
     let engine = subject.open();
     put(&*engine, Family::Default, b"empty", b"");
     for _ in 0..2 {
@@ -69,8 +71,8 @@ pub fn an_empty_value_is_a_value(subject: &dyn Subject) {
     }
 }
 
-/// Deleting is not reading: a key that is not there is no error, and stays away.
-pub fn what_is_not_there_can_be_deleted(subject: &dyn Subject) {
+/// Checks that deleting a missing key succeeds and leaves the key missing.
+pub fn deleting_missing_key_succeeds(subject: &dyn Subject) {
     let engine = subject.open();
     let mut batch = WriteBatch::new();
     batch.delete(Family::Lock, "key");
@@ -82,8 +84,9 @@ pub fn what_is_not_there_can_be_deleted(subject: &dyn Subject) {
     engine.delete_range(Family::Lock, &KeyRange::all()).unwrap();
 }
 
-/// A batch with an empty or over-long key is refused as a whole, and the engine goes on.
-pub fn keys_no_engine_takes_are_refused(subject: &dyn Subject) {
+/// Checks that a batch with an empty or oversized key is rejected entirely and does not poison the
+/// engine.
+pub fn invalid_key_length_is_rejected(subject: &dyn Subject) {
     let engine = subject.open();
     for bad in [vec![], vec![b'k'; KEY_BYTES_MAX + 1]] {
         let mut batch = WriteBatch::new();
@@ -102,8 +105,8 @@ pub fn keys_no_engine_takes_are_refused(subject: &dyn Subject) {
     engine.sync().unwrap();
 }
 
-/// Zeros, 0xFF and the longest key; order is that of bytes.
-pub fn keys_may_have_any_bytes(subject: &dyn Subject) {
+/// Checks that keys may contain any bytes, may have the maximum length and are sorted bytewise.
+pub fn keys_can_hold_arbitrary_bytes(subject: &dyn Subject) {
     let engine = subject.open();
     let mut all: Vec<Vec<u8>> = vec![
         vec![0],
@@ -131,8 +134,8 @@ pub fn keys_may_have_any_bytes(subject: &dyn Subject) {
     }
 }
 
-/// A mebibyte, several per batch.
-pub fn values_may_be_large(subject: &dyn Subject) {
+/// Checks that a batch can hold several 1 MiB values.
+pub fn large_values_round_trip(subject: &dyn Subject) {
     let engine = subject.open();
     let value = |i: u8| -> Vec<u8> {
         (0..1_u32 << 20).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8 ^ i).collect()
@@ -151,8 +154,9 @@ pub fn values_may_be_large(subject: &dyn Subject) {
     }
 }
 
-/// Not by writes, deletions, delete-ranges, flushes or compactions.
-pub fn snapshots_do_not_change(subject: &dyn Subject) {
+/// Checks that writes, deletes, range deletions, flushes and compactions do not affect an existing
+/// snapshot.
+pub fn snapshots_are_immutable(subject: &dyn Subject) {
     let engine = subject.open();
     for i in 0..50_u8 {
         put(&*engine, Family::Default, &[i], b"old");
@@ -185,8 +189,9 @@ pub fn snapshots_do_not_change(subject: &dyn Subject) {
     assert!(pairs(&*engine.snapshot().unwrap(), Family::Default).is_empty());
 }
 
-/// A cursor that is half way goes on as if nothing had happened, also after its snapshot is gone.
-pub fn iterators_do_not_change(subject: &dyn Subject) {
+/// Checks that concurrent changes do not affect an iterator in mid-scan, even after its snapshot
+/// handle is dropped.
+pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
     let engine = subject.open();
     for i in 0..100_u8 {
         put(&*engine, Family::Default, &[i], &[i]);
@@ -208,8 +213,8 @@ pub fn iterators_do_not_change(subject: &dyn Subject) {
     assert_eq!(iter.value(), [25]);
 }
 
-/// A snapshot is all that a reader needs.
-pub fn snapshots_outlive_the_handle(subject: &dyn Subject) {
+/// Checks that snapshots and iterators remain usable after the engine handle is dropped.
+pub fn snapshots_outlive_engine_handle(subject: &dyn Subject) {
     let engine = subject.open();
     put(&*engine, Family::Meta, b"key", b"value");
     let snapshot = engine.snapshot().unwrap();
@@ -221,9 +226,10 @@ pub fn snapshots_outlive_the_handle(subject: &dyn Subject) {
     assert_eq!(iter.value(), b"value");
 }
 
-/// Readers beside a writer, with tables being written meanwhile: every snapshot has all of a batch or nothing,
-/// never goes back, and answers the same when asked again.
-pub fn batches_are_seen_whole(subject: &dyn Subject) {
+/// Checks snapshot isolation under concurrent writes, flushes and compactions. A snapshot must see
+/// all of a batch or none of it, must not be older than the previous snapshot, and must give
+/// repeatable reads.
+pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
     const BATCHES: u64 = 150;
     const KEYS: u64 = 150;
     let engine = subject.open();
@@ -255,13 +261,13 @@ pub fn batches_are_seen_whole(subject: &dyn Subject) {
                 let snapshot = engine.snapshot().unwrap();
                 let first: [u8; 8] =
                     snapshot.get(Family::Write, &[0; 8]).unwrap().unwrap()[..].try_into().unwrap();
-                assert!(last <= first, "went back from {last:?} to {first:?}");
+                assert!(last <= first, "snapshot regressed from {last:?} to {first:?}");
                 last = first;
                 for _ in 0..2 {
                     for family in Family::ALL {
                         let all = pairs(&*snapshot, family);
                         assert_eq!(all.len() as u64, KEYS);
-                        assert!(all.iter().all(|(_, value)| *value == first), "a part of a batch");
+                        assert!(all.iter().all(|(_, value)| *value == first), "snapshot contains a partial batch");
                     }
                 }
             }
@@ -273,9 +279,9 @@ pub fn batches_are_seen_whole(subject: &dyn Subject) {
     reader.unwrap().join().unwrap();
 }
 
-/// What is there stays, and what was there goes from the tables.
-pub fn compaction_takes_what_was_overwritten(subject: &dyn Subject) {
-    // So few tables that most engines leave them alone.
+/// Checks that a full compaction removes overwritten values from the SSTs and keeps the live ones.
+pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
+    // Create too few SSTs to trigger an automatic compaction in most configurations.
     const ROUNDS: usize = 3;
     const KEYS: u8 = 100;
     const VALUE_BYTES: usize = 4096;
@@ -291,15 +297,15 @@ pub fn compaction_takes_what_was_overwritten(subject: &dyn Subject) {
     }
     engine.compact().unwrap();
     let found = engine.statistics();
-    let tables = found.disk_bytes - found.journal_bytes;
+    let tables = found.disk_bytes - found.wal_bytes;
     let there = u64::from(KEYS) * VALUE_BYTES as u64;
-    assert!(tables <= there * 3 / 2, "{tables} bytes are left of {there}");
+    assert!(tables <= there * 3 / 2, "SSTs use {tables} bytes for {there} bytes of live data");
     assert_eq!(pairs(&*engine.snapshot().unwrap(), Family::Default).len(), usize::from(KEYS));
     assert_eq!(get(&*engine, Family::Default, &[KEYS - 1]).unwrap(), value);
 }
 
-/// Closed in good order: what was flushed, what was synced and what was neither.
-pub fn everything_is_there_after_a_restart(subject: &dyn Subject) {
+/// Checks that flushed, synced and unsynced writes all survive a clean shutdown.
+pub fn clean_restart_keeps_all_writes(subject: &dyn Subject) {
     for round in 0..4_u8 {
         let engine = subject.open();
         for old in 0..round {
@@ -321,8 +327,8 @@ pub fn everything_is_there_after_a_restart(subject: &dyn Subject) {
     }
 }
 
-/// Batches, their bytes and syncs since the engine was opened.
-pub fn statistics_count(subject: &dyn Subject) {
+/// Checks that the statistics count batches, batch bytes and syncs.
+pub fn statistics_count_batches_and_syncs(subject: &dyn Subject) {
     let engine = subject.open();
     let before = engine.statistics();
     put(&*engine, Family::Default, b"four", b"sixsix");

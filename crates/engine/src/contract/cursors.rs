@@ -1,4 +1,4 @@
-//! Cursors, against lists that one can read and against a model.
+//! Contract tests for iterators, using both fixed examples and a reference model.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 const F: Family = Family::Write;
 
-/// An engine with `keys` in [`F`], half of them in tables, and other keys in its neighbours.
+/// Opens an engine with `keys` in [`F`], half of them flushed to SSTs. The adjacent column families
+/// hold an unrelated key.
 fn with_keys(subject: &dyn Subject, keys: &[&str]) -> Arc<dyn Engine> {
     let engine = subject.open();
     for (i, key) in keys.iter().enumerate() {
@@ -35,13 +36,13 @@ fn cursor(engine: &dyn Engine, start: &'static str, end: &'static str) -> Box<dy
     engine.snapshot().unwrap().iter(F, &KeyRange::new(start, end)).unwrap()
 }
 
-/// Where a move led: the key, or "-" for nowhere.
+/// Returns the key that a move landed on, or "-" if the iterator is invalid.
 fn at(iter: &dyn Iter, moved: bool) -> String {
     assert_eq!(moved, iter.valid());
     if moved { String::from_utf8(pair(iter).0).unwrap() } else { "-".to_owned() }
 }
 
-/// `iter.$verb(..)` as text.
+/// Calls `iter.$verb(..)` and returns the resulting position as a string (see [`at`]).
 macro_rules! go {
     ($iter:ident . $verb:ident ( $($key:expr)? )) => {{
         let moved = $iter.$verb($($key.as_bytes())?).unwrap();
@@ -49,11 +50,11 @@ macro_rules! go {
     }};
 }
 
-/// First to last and last to first.
-pub fn walks_both_ways(subject: &dyn Subject) {
+/// Checks full forward and reverse scans.
+pub fn iterator_scans_in_both_directions(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c", "d", "e"]);
     let mut iter = cursor(&*engine, "", "");
-    assert!(!iter.valid(), "in front of the first key until it is moved");
+    assert!(!iter.valid(), "a new iterator must be invalid until the first seek");
     assert_eq!(go!(iter.seek_to_first()), "a");
     let forward: Vec<String> = (0..5).map(|_| go!(iter.next())).collect();
     assert_eq!(forward, ["b", "c", "d", "e", "-"]);
@@ -62,8 +63,8 @@ pub fn walks_both_ways(subject: &dyn Subject) {
     assert_eq!(backward, ["d", "c", "b", "a", "-"]);
 }
 
-/// On every key, also right after a seek.
-pub fn turns_round_anywhere(subject: &dyn Subject) {
+/// Checks that an iterator can change direction at any key, including right after a seek.
+pub fn iterator_changes_direction_at_any_key(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c", "d", "e"]);
     let mut iter = cursor(&*engine, "", "");
     assert_eq!(go!(iter.seek("b")), "b");
@@ -79,8 +80,9 @@ pub fn turns_round_anywhere(subject: &dyn Subject) {
     assert_eq!(go!(iter.prev()), "d");
 }
 
-/// The start belongs to a range, the end does not, whether or not they exist.
-pub fn stops_at_its_bounds(subject: &dyn Subject) {
+/// Checks that the start bound is inclusive and the end bound is exclusive, whether or not the
+/// bounds are existing keys.
+pub fn iterator_respects_range_bounds(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c", "d", "e"]);
     for (start, end, expected) in
         [("b", "d", "bc"), ("aa", "cc", "bc"), ("b", "", "bcde"), ("", "c", "ab"), ("e", "f", "e")]
@@ -106,8 +108,9 @@ pub fn stops_at_its_bounds(subject: &dyn Subject) {
     }
 }
 
-/// A gap between keys, a range whose end is its start or lies before it.
-pub fn sees_nothing_in_an_empty_range(subject: &dyn Subject) {
+/// Checks that an iterator finds nothing in a range that holds no keys, has equal bounds or is
+/// inverted.
+pub fn empty_range_yields_no_keys(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c"]);
     for (start, end) in [("aa", "ab"), ("b", "b"), ("c", "a"), ("d", ""), ("d", "z")] {
         let mut iter = cursor(&*engine, start, end);
@@ -120,8 +123,8 @@ pub fn sees_nothing_in_an_empty_range(subject: &dyn Subject) {
     }
 }
 
-/// Off the end a cursor is nowhere; the next seek brings it back.
-pub fn runs_off_both_ends_and_comes_back(subject: &dyn Subject) {
+/// Checks that an iterator becomes invalid past either end, and that a seek makes it valid again.
+pub fn seek_revalidates_exhausted_iterator(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b"]);
     let mut iter = cursor(&*engine, "", "");
     assert_eq!(go!(iter.seek_to_last()), "b");
@@ -136,8 +139,8 @@ pub fn runs_off_both_ends_and_comes_back(subject: &dyn Subject) {
     assert_eq!(go!(iter.seek_to_last()), "b");
 }
 
-/// Seeks can't leave the range.
-pub fn seeks_outside_stop_at_the_bounds(subject: &dyn Subject) {
+/// Checks that seek keys outside the range are clamped to its bounds.
+pub fn seeks_are_clamped_to_range(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c", "d", "e"]);
     let mut iter = cursor(&*engine, "b", "d");
     assert_eq!(go!(iter.seek("")), "b");
@@ -151,8 +154,9 @@ pub fn seeks_outside_stop_at_the_bounds(subject: &dyn Subject) {
     assert_eq!(go!(iter.seek_for_prev("b")), "b");
 }
 
-/// A key or bound longer than any stored key is in order with them.
-pub fn long_keys_are_only_looked_for(subject: &dyn Subject) {
+/// Checks that seek keys and bounds longer than the maximum key length are ordered correctly
+/// relative to stored keys.
+pub fn oversized_seek_keys_are_ordered_correctly(subject: &dyn Subject) {
     let engine = with_keys(subject, &["a", "b", "c"]);
     let long = |first: char| format!("{first}{}", "x".repeat(KEY_BYTES_MAX + 10));
     let mut longest = long('b').into_bytes();
@@ -174,8 +178,9 @@ pub fn long_keys_are_only_looked_for(subject: &dyn Subject) {
     assert_eq!(engine.snapshot().unwrap().get(F, long('b').as_bytes()).unwrap(), None);
 }
 
-/// Thousands of random moves over tables, memtable, deletions and old versions.
-pub fn moves_like_a_model(subject: &dyn Subject) {
+/// Compares thousands of random iterator moves with a model. The data spans SSTs and the memtable,
+/// and includes tombstones and overwritten values.
+pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
     let engine = subject.open();
     let mut rng = Rng::new(7);
     let mut model = BTreeMap::new();
@@ -229,7 +234,7 @@ pub fn moves_like_a_model(subject: &dyn Subject) {
                     ("next", Some(i + 1).filter(|i| *i < inside.len()), iter.next().unwrap())
                 }
                 (_, Some(i)) => ("prev", i.checked_sub(1), iter.prev().unwrap()),
-                (_, None) => unreachable!("the first arm"),
+                (_, None) => unreachable!("the first arm handles an invalid iterator"),
             };
             assert_eq!(moved, iter.valid());
             let found = moved.then(|| pair(&*iter));
@@ -243,8 +248,9 @@ pub fn moves_like_a_model(subject: &dyn Subject) {
     }
 }
 
-/// Few removed keys are no reason to stop, and of many an engine passes all or none.
-pub fn brief_ones_go_as_far_or_say_so(subject: &dyn Subject) {
+/// Checks that a bounded iterator skips a short run of tombstones. For a long run, it must either
+/// skip all of them or return `Interrupted`.
+pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
     for (removed, may_stop) in [(100_u32, false), (5000, true)] {
         let engine = subject.open();
         let key = |number: u32| number.to_be_bytes();

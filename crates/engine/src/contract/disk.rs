@@ -1,4 +1,4 @@
-//! What only an engine on disk can show: a killed process, damaged files.
+//! Contract tests and helpers for on-disk engines, covering process kills and file corruption.
 
 use std::{
     fs, io,
@@ -11,10 +11,10 @@ use types::KeyRange;
 
 use crate::{Engine, Error, Family, Result, Snapshot, WriteBatch};
 
-/// Opens the engine in a folder.
+/// A function that opens the engine under test in a directory.
 pub type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>>;
 
-/// Writes batch `number`: three keys in each family.
+/// Writes batch `number`, which has three keys in each column family.
 pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
     let mut batch = WriteBatch::new();
     for family in Family::ALL {
@@ -29,7 +29,8 @@ pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
     engine.write(batch)
 }
 
-/// How many batches of [`write_numbered`] there are; panics unless they are whole and a prefix.
+/// Returns how many [`write_numbered`] batches the engine holds. Panics unless they are complete
+/// and form a prefix of the sequence.
 pub fn count_numbered(engine: &dyn Engine) -> Result<u32> {
     let snapshot = engine.snapshot()?;
     let count = pairs_of(&*snapshot, Family::Default)?.len() / 3;
@@ -40,7 +41,7 @@ pub fn count_numbered(engine: &dyn Engine) -> Result<u32> {
                 ([&number.to_be_bytes()[..], &[part]].concat(), vec![number as u8; 100])
             })
         });
-        assert!(found.into_iter().eq(expected), "{family:?} is no prefix of what was written");
+        assert!(found.into_iter().eq(expected), "{family:?} does not hold a prefix of the written batches");
     }
     Ok(count as u32)
 }
@@ -56,9 +57,10 @@ fn pairs_of(snapshot: &dyn Snapshot, family: Family) -> Result<Vec<(Vec<u8>, Vec
     Ok(out)
 }
 
-/// The folder as it is while the engine runs is what a killed process leaves: everything that was written is
-/// there, synced or not, in tables or not, and the engine goes on from it.
-pub fn a_killed_process_loses_nothing(dir: &Path, open: &Open) {
+/// Checks that killing the process loses no writes, whether or not they were synced or flushed, and
+/// that the recovered engine accepts new writes. A kill is simulated by copying the directory of a
+/// running engine.
+pub fn process_kill_loses_no_writes(dir: &Path, open: &Open) {
     let live = dir.join("live");
     let engine = open(&live).unwrap();
     for number in 0..300 {
@@ -81,8 +83,8 @@ pub fn a_killed_process_loses_nothing(dir: &Path, open: &Open) {
     }
 }
 
-/// A second handle to a folder that is open is refused, and does no harm to the first.
-pub fn a_folder_opens_once(dir: &Path, open: &Open) {
+/// Checks that opening an already open directory fails and does not affect the first instance.
+pub fn directory_cannot_be_opened_twice(dir: &Path, open: &Open) {
     let engine = open(dir).unwrap();
     write_numbered(&*engine, 0).unwrap();
     let error = open(dir).unwrap_err();
@@ -92,7 +94,7 @@ pub fn a_folder_opens_once(dir: &Path, open: &Open) {
     assert_eq!(count_numbered(&*open(dir).unwrap()).unwrap(), 2);
 }
 
-/// After an error everything is refused, for good.
+/// Asserts that the engine is poisoned, meaning that its operations keep returning `Poisoned`.
 pub fn is_poisoned(engine: &dyn Engine) {
     let refused =
         |result: Result<()>| assert!(matches!(result, Err(Error::Poisoned { .. })), "{result:?}");
@@ -107,11 +109,12 @@ pub fn is_poisoned(engine: &dyn Engine) {
     }
 }
 
-/// Copies a folder with everything in it. The engine in it may be at work, and remove files meanwhile.
+/// Copies a directory recursively. An engine may be running in it and deleting files concurrently.
 pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     loop {
         match copy_once(from, to) {
-            // A file was listed and then removed. Half a copy is not a state that ever was: again.
+            // A file was deleted after it was listed. The partial copy is inconsistent, so start
+            // over.
             Err(error) if error.kind() == io::ErrorKind::NotFound => fs::remove_dir_all(to)?,
             result => return result,
         }
@@ -135,7 +138,8 @@ fn copy_once(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Where the zeros begin that a file ends with: journals reserve more space than they use.
+/// Returns the length of `bytes` without its trailing zeros. WAL files end in zeros because they
+/// are preallocated.
 pub fn content_end(bytes: &[u8]) -> usize {
     let blocks = bytes.chunks(4096).collect::<Vec<_>>();
     let last = blocks.iter().rposition(|block| *block != &[0; 4096][..block.len()]);
@@ -145,7 +149,7 @@ pub fn content_end(bytes: &[u8]) -> usize {
     })
 }
 
-/// Every file below a folder, in the order of their names.
+/// Returns all files under `dir`, recursively, sorted by path.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut out = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {

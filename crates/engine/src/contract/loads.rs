@@ -1,4 +1,4 @@
-//! Many new pairs at once.
+//! Contract tests for bulk loading.
 
 use types::{Bytes, KeyRange};
 
@@ -12,9 +12,10 @@ fn pair(number: u32) -> (Bytes, Bytes) {
     (format!("m{number:06}").into(), value.into())
 }
 
-/// None, a few and more than are written one by one, where other keys were before and others are around. They can be
-/// changed, old snapshots do not have them, and they are there after a restart.
-pub fn loaded_pairs_are_seen_and_stay(subject: &dyn Subject) {
+/// Checks bulk loads that are empty, small and large enough for SST ingestion. The target range
+/// previously held a key and has neighbours on both sides. Loaded pairs must be invisible to older
+/// snapshots, must be deletable and must survive a restart.
+pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
     let neighbours = [(b"a".to_vec(), b"1".to_vec()), (b"z".to_vec(), b"2".to_vec())];
     for count in [0, 10, 3000] {
         let engine = subject.open();

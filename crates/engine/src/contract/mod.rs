@@ -1,11 +1,12 @@
-//! One suite that every engine passes: the contract of the crate's documentation, as tests.
+//! The engine contract test suite. Every engine must pass it.
 //!
-//! Each test is a function of its own that takes a [`Subject`]. [`engine_contract!`](crate::engine_contract) makes
-//! `#[test]`s of them for one engine; `tests/contract.rs` does that for all of them. What only a disk can show (a
-//! killed process, a damaged file) is in [`disk`].
+//! Each test is a function that takes a [`Subject`]. [`engine_contract!`](crate::engine_contract)
+//! generates the `#[test]` functions for one engine, and `tests/it/contract.rs` invokes it for
+//! every engine. Tests that need real files, such as process kills and corruption, are in [`disk`].
 //!
-//! The reference is a `BTreeMap` per family. Random choices come from seeds that a failure prints.
-#![allow(clippy::unwrap_used, reason = "tests, which happen to live in the library")]
+//! The reference model is one `BTreeMap` per column family. Randomized tests use fixed seeds, which
+//! failure messages include.
+#![allow(clippy::unwrap_used, reason = "this is test code, although it is part of the library")]
 
 pub mod basics;
 pub mod cursors;
@@ -23,34 +24,44 @@ use crate::{Engine, Family, Iter, Snapshot, WriteBatch};
 
 /// An engine under test.
 pub trait Subject {
-    /// Opens the engine: empty the first time, later with what the last one left, which is closed by then.
+    /// Opens the engine. The first call returns an empty engine. Later calls reopen the same data,
+    /// and require the previous instance to be closed.
     fn open(&self) -> Arc<dyn Engine>;
 }
 
-/// Makes a module of `#[test]`s that run the suite against the [`Subject`] that an expression gives.
+/// Generates a module of `#[test]` functions that run the suite against the given [`Subject`]
+/// expression.
 #[macro_export]
 macro_rules! engine_contract {
     ($module:ident, $subject:expr) => {
         mod $module {
-            #[allow(unused_imports, reason = "the expression may need them or not")]
+            #[allow(unused_imports, reason = "not every subject expression needs the imports")]
             use super::*;
 
             $crate::engine_contract!(@basics $subject;
-                a_batch_spans_families, the_last_change_of_a_key_wins, an_empty_value_is_a_value,
-                what_is_not_there_can_be_deleted, keys_no_engine_takes_are_refused, keys_may_have_any_bytes,
-                values_may_be_large, snapshots_do_not_change, iterators_do_not_change,
-                snapshots_outlive_the_handle, batches_are_seen_whole, compaction_takes_what_was_overwritten,
-                everything_is_there_after_a_restart, statistics_count);
+                batch_spans_column_families, last_write_to_key_wins,
+                empty_value_differs_from_missing_key, deleting_missing_key_succeeds,
+                invalid_key_length_is_rejected, keys_can_hold_arbitrary_bytes,
+                large_values_round_trip, snapshots_are_immutable, iterators_ignore_later_writes,
+                snapshots_outlive_engine_handle, concurrent_readers_see_atomic_batches,
+                compaction_removes_overwritten_values, clean_restart_keeps_all_writes,
+                statistics_count_batches_and_syncs);
             $crate::engine_contract!(@cursors $subject;
-                walks_both_ways, turns_round_anywhere, stops_at_its_bounds, sees_nothing_in_an_empty_range,
-                runs_off_both_ends_and_comes_back, seeks_outside_stop_at_the_bounds,
-                long_keys_are_only_looked_for, moves_like_a_model, brief_ones_go_as_far_or_say_so);
-            $crate::engine_contract!(@model $subject; equals_a_map);
+                iterator_scans_in_both_directions, iterator_changes_direction_at_any_key,
+                iterator_respects_range_bounds, empty_range_yields_no_keys,
+                seek_revalidates_exhausted_iterator, seeks_are_clamped_to_range,
+                oversized_seek_keys_are_ordered_correctly, random_iterator_moves_match_model,
+                bounded_iterator_skips_tombstones_or_fails);
+            $crate::engine_contract!(@model $subject;
+                random_operations_match_model);
             $crate::engine_contract!(@ranges $subject;
-                delete_range_keeps_the_rest, delete_range_takes_large_ranges, sizes_are_plausible,
-                the_middle_key_is_inside, the_middle_key_halves);
-            $crate::engine_contract!(@loads $subject; loaded_pairs_are_seen_and_stay);
-            $crate::engine_contract!(@versions $subject; the_newest_version_has_its_value);
+                delete_range_keeps_other_keys, delete_range_handles_large_ranges,
+                approximate_size_is_within_tolerance, middle_key_is_strictly_inside_range,
+                middle_key_splits_range_evenly);
+            $crate::engine_contract!(@loads $subject;
+                loaded_pairs_are_visible_and_persistent);
+            $crate::engine_contract!(@versions $subject;
+                newest_version_resolves_to_its_value);
         }
     };
     (@$topic:ident $subject:expr; $($name:ident),+) => {
@@ -73,7 +84,7 @@ pub(crate) fn get(engine: &dyn Engine, family: Family, key: &[u8]) -> Option<Byt
     engine.snapshot().unwrap().get(family, key).unwrap()
 }
 
-/// The keys of a range, walking forward.
+/// Returns the keys in `range`, using a forward scan.
 pub(crate) fn keys(snapshot: &dyn Snapshot, family: Family, range: &KeyRange) -> Vec<Bytes> {
     let mut iter = snapshot.iter(family, range).unwrap();
     let mut out = Vec::new();
@@ -85,7 +96,7 @@ pub(crate) fn keys(snapshot: &dyn Snapshot, family: Family, range: &KeyRange) ->
     out
 }
 
-/// Everything in a family, walking forward.
+/// Returns all pairs in a column family, using a forward scan.
 pub(crate) fn pairs(snapshot: &dyn Snapshot, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut iter = snapshot.iter(family, &KeyRange::all()).unwrap();
     let mut out = Vec::new();
@@ -97,7 +108,7 @@ pub(crate) fn pairs(snapshot: &dyn Snapshot, family: Family) -> Vec<(Vec<u8>, Ve
     out
 }
 
-/// The current pair, by each of the ways to ask for it.
+/// Returns the iterator's current pair, after checking that the slice and `Bytes` accessors agree.
 pub(crate) fn pair(iter: &dyn Iter) -> (Vec<u8>, Vec<u8>) {
     assert!(iter.valid());
     assert_eq!((iter.key(), iter.value()), (&iter.key_bytes()[..], &iter.value_bytes()[..]));

@@ -1,4 +1,4 @@
-//! Everything at once, against a map per family.
+//! A randomized contract test that compares an engine with one `BTreeMap` per column family.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,9 +10,10 @@ use crate::{Engine, Family, Snapshot, WriteBatch};
 
 type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
 
-/// Thousands of random changes in batches, delete-ranges, flushes, compactions and restarts; snapshots are compared with the
-/// model as it was when they were taken, at once and again later.
-pub fn equals_a_map(subject: &dyn Subject) {
+/// Runs thousands of random writes, interleaved with range deletions, flushes, compactions and
+/// restarts. Fresh snapshots are compared with the model. Older snapshots are compared with a copy
+/// of the model from when they were taken.
+pub fn random_operations_match_model(subject: &dyn Subject) {
     for seed in 0..2 {
         let mut rng = Rng::new(seed);
         let mut engine = subject.open();
@@ -52,12 +53,12 @@ pub fn equals_a_map(subject: &dyn Subject) {
                         &*snapshot,
                         &model,
                         &mut rng,
-                        &format!("seed {seed}, step {step}, an older snapshot"),
+                        &format!("seed {seed}, step {step}, older snapshot"),
                     );
                 }
             }
         }
-        compare(&*engine.snapshot().unwrap(), &model, &mut rng, &format!("seed {seed}, the end"));
+        compare(&*engine.snapshot().unwrap(), &model, &mut rng, &format!("seed {seed}, final state"));
     }
 }
 
@@ -100,7 +101,7 @@ fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
         assert!(!more, "{when}: {family:?} backward");
         for _ in 0..20 {
             let key = random_key(rng);
-            // Twice: the first answer may enter a cache, from which the second one comes.
+            // Read twice, because the first read may fill a cache that serves the second.
             for _ in 0..2 {
                 let found = snapshot.get(family, &key).unwrap();
                 assert_eq!(
@@ -121,7 +122,7 @@ fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
         for _ in 0..2 {
             let found = snapshot.newest(&key).unwrap();
             let found = found.map(|(version, value)| (version, value.to_vec()));
-            assert_eq!(found, newest, "{when}: the newest version of {key:?}");
+            assert_eq!(found, newest, "{when}: wrong newest version of {key:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Calls that concern a range: delete-range, sizes, the middle.
+//! Contract tests for range operations: deletion, approximate size and middle key.
 
 use types::KeyRange;
 
@@ -7,8 +7,9 @@ use crate::{Engine, Family, WriteBatch};
 
 use std::sync::Arc;
 
-/// The start goes, the end stays; other families are untouched; again does no harm; new keys may come.
-pub fn delete_range_keeps_the_rest(subject: &dyn Subject) {
+/// Checks that a range deletion includes its start key, excludes its end key and leaves other
+/// column families alone. It must also be idempotent and must not hide later writes.
+pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
         for family in [Family::Default, Family::Lock] {
@@ -45,8 +46,9 @@ pub fn delete_range_keeps_the_rest(subject: &dyn Subject) {
     }
 }
 
-/// Without bounds, and more than one batch of deletions: nothing is left, also after a restart.
-pub fn delete_range_takes_large_ranges(subject: &dyn Subject) {
+/// Checks the deletion of an unbounded range that needs several batches. The keys must stay deleted
+/// after a restart.
+pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
     let engine = subject.open();
     let long = "k".repeat(1000);
     for chunk in 0..60 {
@@ -72,10 +74,12 @@ pub fn delete_range_takes_large_ranges(subject: &dyn Subject) {
     check(&*engine);
 }
 
-/// How many pairs [`filled`] writes: more than engines look at one by one.
+/// The number of pairs that [`filled`] writes. It is large enough that engines estimate the middle
+/// key instead of scanning.
 const PAIRS: u32 = 6000;
 
-/// [`PAIRS`] keys of about 1 KiB, in three tables and the memtable.
+/// Opens an engine with [`PAIRS`] pairs of about 1 KiB each, spread over three SSTs and the
+/// memtable.
 fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
     let engine = subject.open();
     let mut rng = runtime::Rng::new(3);
@@ -83,7 +87,7 @@ fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
         let mut batch = WriteBatch::new();
         for i in (part..PAIRS).step_by(4) {
             let mut value = vec![0; 1000];
-            rng.fill(&mut value); // nothing that compresses
+            rng.fill(&mut value); // incompressible
             batch.put(Family::Default, format!("key-{i:06}"), value);
         }
         engine.write(batch).unwrap();
@@ -94,8 +98,9 @@ fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
     engine
 }
 
-/// Within a third of the truth as far as tables go, and off by what is in memory at most; nothing is nothing.
-pub fn sizes_are_plausible(subject: &dyn Subject) {
+/// Checks that size estimates are within a third of the true size for data in SSTs. Data in memory
+/// may add an error of up to its own size. Empty ranges must have a size close to zero.
+pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     let engine = filled(subject);
     let size = |start: &str, end: &str| {
         engine
@@ -108,10 +113,11 @@ pub fn sizes_are_plausible(subject: &dyn Subject) {
         {
             let (found, truth) = (size(start, end), pairs * 1010.0);
             let low = truth * (0.67 - pair_in_memory);
-            // The edges of a range are known to a table's index, whose steps are up to 256 KiB.
+            // Range boundaries are resolved through SST indexes, which have a granularity of up to
+            // 256 KiB.
             assert!(
                 low - 800e3 <= found && found <= truth * 1.33 + 800e3,
-                "{start}..{end}: {found}, really {truth}"
+                "{start}..{end}: estimated {found}, actual {truth}"
             );
         }
         assert!(size("key-001500", "key-004500") < size("", "") + 1.0);
@@ -125,8 +131,9 @@ pub fn sizes_are_plausible(subject: &dyn Subject) {
     assert_eq!(engine.approximate_size(Family::Lock, &KeyRange::all()).unwrap(), 0);
 }
 
-/// Of few keys: none or one have no middle, and the first is never it.
-pub fn the_middle_key_is_inside(subject: &dyn Subject) {
+/// Checks the middle key of small ranges. A range with fewer than two keys has none, and the first
+/// key is never chosen.
+pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
         engine.delete_range(Family::Lock, &KeyRange::all()).unwrap();
@@ -155,8 +162,9 @@ pub fn the_middle_key_is_inside(subject: &dyn Subject) {
     }
 }
 
-/// Of many keys: a third to two thirds of the bytes are to the left, over tables and memory, whole and in part.
-pub fn the_middle_key_halves(subject: &dyn Subject) {
+/// Checks that the middle key of a large range has one to two thirds of the bytes before it. Covers
+/// full and partial ranges, before and after a flush.
+pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
     let engine = filled(subject);
     let number = |key: &[u8]| std::str::from_utf8(&key[4..]).unwrap().parse::<f64>().unwrap();
     for _ in 0..2 {
@@ -169,11 +177,11 @@ pub fn the_middle_key_halves(subject: &dyn Subject) {
                 engine.middle_key(Family::Default, &KeyRange::new(start, end)).unwrap().unwrap();
             let share = (number(&middle) - low) / (high - low);
             assert!((0.33..0.67).contains(&share), "{start}..{end}: {middle:?}");
-            assert!(get(&*engine, Family::Default, &middle).is_some(), "the middle exists");
+            assert!(get(&*engine, Family::Default, &middle).is_some(), "the middle key must exist");
         }
         engine.flush().unwrap();
     }
-    // What is deleted does not draw the middle to itself for ever, and never makes it leave the range.
+    // Deleted data may skew the estimate, but the middle key must still be one of the live keys.
     engine.delete_range(Family::Default, &KeyRange::new("key-000100", "")).unwrap();
     let middle = engine.middle_key(Family::Default, &KeyRange::all()).unwrap().unwrap();
     assert!(0.0 < number(&middle) && number(&middle) < 100.0, "{middle:?}");

@@ -1,4 +1,4 @@
-//! Versions of keys, and the values that they refer to.
+//! Contract tests for versioned keys and the values that their versions refer to.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,12 +7,13 @@ use runtime::Rng;
 use super::{Subject, put};
 use crate::{Family, Snapshot, WriteBatch, versioned};
 
-/// By key and version: the version of its value, which is also all that the record says, and the value.
+/// Maps each key and version to a value version and a value. The write record holds only the value
+/// version.
 type Model = BTreeMap<u8, BTreeMap<u64, (u64, Vec<u8>)>>;
 
-/// Versions of a few keys come, and go together with their values. Every snapshot has the newest of its time, also when the
-/// question comes late or again.
-pub fn the_newest_version_has_its_value(subject: &dyn Subject) {
+/// Randomly adds and deletes versions of a few keys, along with their values. Every snapshot must
+/// return the version that was newest when it was taken, even if it is read late or repeatedly.
+pub fn newest_version_resolves_to_its_value(subject: &dyn Subject) {
     let mut rng = Rng::new(1);
     let engine = subject.open();
     let mut model = Model::new();
@@ -62,6 +63,6 @@ fn compare(snapshot: &Arc<dyn Snapshot>, model: &Model, key: u8, time: u64) {
     if let (Some((version, record)), Some((_, (value_version, value)))) = (found, expected) {
         assert_eq!(record[..], value_version.to_be_bytes());
         let found = snapshot.value_of(&[key], version, *value_version).unwrap();
-        assert_eq!(found.as_deref(), Some(&value[..]), "of key {key} at {time}");
+        assert_eq!(found.as_deref(), Some(&value[..]), "wrong value for key {key} at step {time}");
     }
 }

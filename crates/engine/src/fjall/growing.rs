@@ -1,7 +1,8 @@
-//! Tables that reach the disk as they grow.
+//! Incremental writeback of the SSTs that a compaction is writing.
 //!
-//! fjall leaves them to the page cache and syncs each at its end. Whoever syncs meanwhile, above all the log of the store, waits
-//! until the disk has taken all of that. So a merge has its tables written out in small steps, and goes as fast as the disk does.
+//! fjall leaves an SST in the page cache and fsyncs it once it is complete. A concurrent fsync,
+//! especially of the Raft log, then has to wait until the whole SST is on disk. To avoid this, a
+//! compaction triggers writeback in small steps, which also limits it to the speed of the disk.
 
 use std::{
     fs::{self, File},
@@ -11,16 +12,18 @@ use std::{
 
 use runtime::real::write_out;
 
-/// How many numbers of tables others may have taken meanwhile, for merges of their own.
+/// How far ahead to probe for new SST numbers. There can be gaps, because other compactions take
+/// numbers from the same sequence.
 const NUMBERS_TAKEN: u64 = 16;
 
-/// Tables that are written at a time: a merge has one, and others may be at work in the same folder.
+/// The maximum number of SSTs to track. A compaction writes one at a time, but others may be
+/// writing to the same directory.
 const AT_ONCE: usize = 4;
 
-/// The tables that are being written in a folder.
+/// Tracks the SSTs that are being written in a directory.
 pub(super) struct Growing {
     folder: PathBuf,
-    /// The number from which on tables are new.
+    /// The lowest SST number that has not been seen yet.
     next: Option<u64>,
     tables: Vec<File>,
 }
@@ -30,7 +33,7 @@ impl Growing {
         Growing { folder: folder.to_owned(), next: None, tables: Vec::new() }
     }
 
-    /// Has what there is of them written out.
+    /// Discovers new SSTs and starts writeback of all tracked ones.
     pub(super) fn write_out(&mut self) -> io::Result<()> {
         let mut next = match self.next {
             Some(next) => next,
@@ -47,7 +50,7 @@ impl Growing {
         self.tables.iter().try_for_each(write_out)
     }
 
-    /// The table that was begun last. fjall numbers them.
+    /// Returns the highest SST number in the directory. fjall numbers SSTs in creation order.
     fn newest(&self) -> io::Result<u64> {
         let mut newest = 0;
         for table in fs::read_dir(&self.folder)? {
@@ -72,9 +75,9 @@ mod tests {
         assert_eq!(
             (growing.next, growing.tables.len()),
             (Some(13), 1),
-            "only the newest one grows"
+            "only the newest SST should be tracked initially"
         );
-        // Numbers are missing where another merge has removed its table again.
+        // Leave gaps in the numbers, as when another compaction has deleted its output.
         [13, 15, 30].into_iter().for_each(begin);
         growing.write_out().unwrap();
         assert_eq!((growing.next, growing.tables.len()), (Some(31), AT_ONCE));

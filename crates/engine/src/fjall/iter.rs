@@ -1,7 +1,8 @@
-//! A cursor over one family of a fjall snapshot.
+//! An iterator over one column family of a fjall snapshot.
 //!
-//! fjall's iterators can't be moved to a key: a seek opens a new one. They can be read from both ends, but what one
-//! end has passed is gone for the other, so a cursor that turns round opens a new one as well.
+//! fjall's iterators cannot seek, so a seek opens a new one. They are double-ended, but an item
+//! consumed from one end is not visible from the other. A change of direction therefore opens a new
+//! one too.
 
 use std::ops::Bound;
 
@@ -17,20 +18,22 @@ use crate::{Error, Family, Iter, KEY_BYTES_MAX, Result};
 
 use std::sync::Arc;
 
-/// Keys that a seek to a place a little further on steps over before it opens a new iterator, which costs as much
-/// as about this many steps.
+/// A forward seek tries up to this many steps before it opens a new fjall iterator. Opening one
+/// costs about the same as this many steps.
 const NEAR: usize = 8;
 
-/// The cursor.
+/// An [`Iter`] over a fjall snapshot.
 pub(super) struct FjallIter {
     view: Arc<View>,
     core: Arc<Core>,
     family: Family,
     range: KeyRange,
-    /// An iterator whose rest is what lies behind the current pair, seen in its direction.
+    /// The underlying fjall iterator and its direction. It yields the pairs that follow the current
+    /// one in that direction.
     source: Option<(Direction, Pairs)>,
     current: Option<(Slice, Slice)>,
-    /// For who must not be held up: steps until somebody looks for removed keys ahead.
+    /// The number of steps until the next check for a tombstone run. `None` unless the iterator is
+    /// bounded.
     until_look: Option<usize>,
 }
 
@@ -53,12 +56,13 @@ impl FjallIter {
         }
     }
 
-    /// The same cursor, for who must not be held up.
+    /// Makes the iterator bounded, so that it fails instead of skipping a long run of tombstones.
     pub(super) fn brief(self) -> FjallIter {
         FjallIter { until_look: Some(0), ..self }
     }
 
-    /// Takes note of a step away from `key`, and fails if too many removed keys may follow.
+    /// Counts a step away from `key`, and periodically checks the range ahead. Returns
+    /// `Interrupted` if a long run of tombstones may follow.
     fn look_ahead(&mut self, direction: Direction, key: Option<Bytes>) -> Result<()> {
         let Some(until_look) = &mut self.until_look else { return Ok(()) };
         if 0 < *until_look {
@@ -78,7 +82,7 @@ impl FjallIter {
         }
     }
 
-    /// Opens an iterator between the bounds and takes its first pair.
+    /// Opens a fjall iterator over the bounds and moves to its first pair in `direction`.
     fn open(
         &mut self,
         direction: Direction,
@@ -105,7 +109,7 @@ impl FjallIter {
         self.step()
     }
 
-    /// Takes the next pair of the open iterator.
+    /// Moves to the next pair of the underlying iterator.
     fn step(&mut self) -> Result<bool> {
         let last = self.current.take();
         if self.until_look.is_some()
@@ -196,24 +200,25 @@ impl Iter for FjallIter {
     }
 
     fn key(&self) -> &[u8] {
-        &self.current.as_ref().expect("the cursor is valid").0
+        &self.current.as_ref().expect("iterator must be valid").0
     }
 
     fn value(&self) -> &[u8] {
-        &self.current.as_ref().expect("the cursor is valid").1
+        &self.current.as_ref().expect("iterator must be valid").1
     }
 
     fn key_bytes(&self) -> Bytes {
-        self.current.as_ref().expect("the cursor is valid").0.clone().into()
+        self.current.as_ref().expect("iterator must be valid").0.clone().into()
     }
 
     fn value_bytes(&self) -> Bytes {
-        self.current.as_ref().expect("the cursor is valid").1.clone().into()
+        self.current.as_ref().expect("iterator must be valid").1.clone().into()
     }
 }
 
-/// The bound "at or after `key`". A key that is longer than any stored one lies behind its longest prefix that could
-/// be stored and before whatever follows that; fjall panics at the key itself.
+/// Returns the lower bound for keys at or after `key`. fjall panics on oversized keys, so an
+/// oversized `key` is truncated to the maximum length and the bound is made exclusive. That selects
+/// the same stored keys.
 fn at_or_after(key: &[u8]) -> Bound<Bytes> {
     match key {
         [] => Bound::Unbounded,
@@ -224,7 +229,7 @@ fn at_or_after(key: &[u8]) -> Bound<Bytes> {
     }
 }
 
-/// The bound "before `key`", where an empty key is no bound.
+/// Returns the upper bound for keys before `key`. An empty key means unbounded.
 fn before(key: &[u8]) -> Bound<Bytes> {
     match key {
         [] => Bound::Unbounded,
@@ -235,7 +240,8 @@ fn before(key: &[u8]) -> Bound<Bytes> {
     }
 }
 
-/// Whether no key can lie between the bounds; fjall wants them in order.
+/// Returns true if the bounds are inverted or enclose nothing. fjall requires bounds to be in
+/// order.
 fn is_empty(low: &Bound<Bytes>, high: &Bound<Bytes>) -> bool {
     match (low, high) {
         (Bound::Included(low), Bound::Included(high)) => high < low,

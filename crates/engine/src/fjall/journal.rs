@@ -1,20 +1,31 @@
-//! Makes sure of fjall's journals before fjall reads them.
+//! Validates and repairs fjall's journals (its WAL files) before fjall opens them.
 //!
-//! **What is read is written again.** After a failed sync the machine has the pages in its memory and takes them for written. A
-//! process that starts then reads them, and no sync of its own writes them: the next power cut would take what others have
-//! relied on meanwhile. So a start writes what it finds once more, in its place, which also a full disk has room for, and syncs
-//! that. It costs as much as copying the two newest journals, of about 64 MiB each at most.
+//! **Recovered data is rewritten.** After a failed fsync, the kernel keeps the pages in the page
+//! cache but marks them clean. A restarted process can read them, but its own fsyncs do not write
+//! them. The next power failure would then lose data that has since been acknowledged. Startup
+//! therefore rewrites the journal contents and fsyncs them. The rewrite is in place, so it also
+//! works on a full disk. It costs as much as copying the two newest journals, each at most about 64
+//! MiB.
 //!
-//! **A torn end is cut off.** A power cut may leave the pages that were not synced in any combination. fjall drops a batch
-//! that ends early, or that has a hole where it expects a record. But it refuses to open when the hole lies inside of a large
-//! value and the end of the batch is there: the checksum is wrong, and it can't know why. Nobody was told that such a batch
-//! is durable, nor those behind it. So the journal ends before a batch that has a hole, and before one that is damaged
-//! otherwise if no sound batch follows. If one does, that is no torn end, and fjall refuses.
+//! **A torn tail is truncated.** After a power failure, any subset of the unsynced pages may be on
+//! disk. fjall drops a batch that ends early or has a hole in place of a record. But if the hole is
+//! inside a large value and the end of the batch is present, fjall sees a checksum mismatch and
+//! fails to open. Neither that batch nor any later one was acknowledged as durable. The journal is
+//! therefore truncated before a batch that has a hole, or before a corrupt batch that no valid
+//! batch follows. If a valid batch does follow, the corruption is not a torn write, and fjall
+//! reports it.
 //!
-//! The layout is that of fjall 3. A batch is `1 | items u32 | number u64`, then per item
-//! `2 | kind u8 | compression u8 | keyspace u64 | key length u16 | value length u32 | stored length u32 | key |
-//! value` (or `4 | keyspace u64` for a cleared keyspace), then `3 | XXH3 of the items u64 | "FJL" 3`; integers are
-//! little-endian. The file is longer than its batches, with zeros behind.
+//! The format is that of fjall 3, with little-endian integers. The file is preallocated, so zeros
+//! follow the last batch. Each batch is a header, a sequence of items and a trailer. An item either
+//! writes a key or clears a keyspace.
+//!
+//! ```text
+//! header:   1 | items u32 | number u64
+//! write:    2 | kind u8 | compression u8 | keyspace u64 | key length u16 | value length u32
+//!             | stored length u32 | key | value
+//! clear:    4 | keyspace u64
+//! trailer:  3 | XXH3 of the items u64 | "FJL" 3
+//! ```
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -30,53 +41,58 @@ use crate::{Error, Result};
 
 const END_MAGIC: [u8; 4] = *b"FJL\x03";
 
-/// Journals of which a failed sync may have left something in memory alone. A thread of fjall begins a new one when a sync of
-/// the one before has succeeded, also if another thread was told of a failure right before.
+/// The number of recent journals whose data may exist only in the page cache after a failed fsync.
+/// It is two because a fjall thread starts a new journal after its own fsync of the old one
+/// succeeds, even if another thread's fsync has just failed.
 const UNCERTAIN: usize = 2;
 
-/// What a disk writes as a whole: of a page that was not synced, some of these may be there.
+/// The size of a disk sector, the unit of atomic writes. An unsynced page may have only some of its
+/// sectors on disk.
 const SECTOR: usize = 512;
 
-/// Bytes that are written again at once.
+/// The size of the chunks in which a journal is rewritten.
 const PIECE: u64 = 1 << 20;
 
-/// What is found where a batch may begin.
+/// The result of reading one batch from a journal.
 #[derive(Debug, PartialEq)]
 enum Found {
-    /// A batch whose checksum is right.
+    /// A batch with a valid checksum.
     Batch,
-    /// A batch from begin to end whose content is not what was written.
+    /// A complete batch whose checksum or item count does not match.
     Damaged,
-    /// No batch, or one that does not end. fjall takes it for the end of the journal.
+    /// No batch, or an incomplete one. fjall treats this as the end of the journal.
     Nothing,
 }
 
-/// How far a journal can be read.
+/// The result of scanning a journal.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Contents {
-    /// Where its sound batches end.
+    /// The offset at which the valid batches end.
     end: u64,
-    /// Whether what follows is a torn batch that fjall would stumble over.
+    /// True if the valid batches are followed by a torn batch that fjall would report as
+    /// corruption.
     is_torn: bool,
 }
 
-/// Writes again, durably, what the newest journals in `dir` have, and cuts a torn end off the last one.
+/// Rewrites and fsyncs the newest journals in `dir`, and truncates a torn tail of the last one.
 pub(super) fn make_durable(dir: &Path) -> Result<()> {
-    let journals = journals(dir).map_err(failed("listing of the journals", dir))?;
+    let journals = journals(dir).map_err(failed("WAL listing", dir))?;
     for (age, (_, path)) in journals.iter().rev().take(UNCERTAIN).enumerate() {
         let make_durable = || {
             let contents = read(path)?;
             let file = OpenOptions::new().read(true).write(true).open(path)?;
             write_again(&file, contents.end)?;
-            // An older one is whole, or fjall says what is wrong with it.
+            // Only the newest journal can have a torn tail. fjall reports corruption in an older
+            // one.
             let len =
                 if age == 0 && contents.is_torn { contents.end } else { file.metadata()?.len() };
-            // The length may be forgotten as well, unless it changes.
+            // A failed fsync may also have dropped the file length. Change it to mark it dirty
+            // again.
             file.set_len(len + 1)?;
             file.set_len(len)?;
             file.sync_all()
         };
-        make_durable().map_err(failed("sync of the journal", path))?;
+        make_durable().map_err(failed("WAL fsync", path))?;
     }
     Ok(())
 }
@@ -86,7 +102,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Err
     move |source| Error::Io { operation, path, source: Arc::new(source) }
 }
 
-/// The journals in a folder and their numbers, oldest first.
+/// Returns the numbers and paths of the journals in `dir`, oldest first.
 pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -104,13 +120,14 @@ pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(journals)
 }
 
-/// Whether a journal has a batch: the first byte of one is not zero.
+/// Returns true if the journal holds a batch. A batch always starts with a non-zero byte.
 pub(super) fn is_used(journal: &File) -> io::Result<bool> {
     let mut first = [0];
     Ok(journal.read_at(&mut first, 0)? == 1 && first != [0])
 }
 
-/// Writes the first `end` bytes of a file once more, as they are. Nobody else changes them meanwhile.
+/// Rewrites the first `end` bytes of a file with the same contents, which marks their pages dirty.
+/// The file must not be modified concurrently.
 fn write_again(file: &File, end: u64) -> io::Result<()> {
     let mut piece = Vec::new();
     let mut at = 0;
@@ -123,13 +140,13 @@ fn write_again(file: &File, end: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes again what a journal has, for a handle that was opened too late to be told of an earlier failure. Nobody writes to it
-/// meanwhile.
+/// Rewrites the valid batches of a journal. This is needed if `file` was opened too late to observe
+/// an earlier fsync failure. The journal must not be modified concurrently.
 pub(super) fn write_contents_again(path: &Path, file: &File) -> io::Result<()> {
     write_again(file, read(path)?.end)
 }
 
-/// Reads a journal up to its end.
+/// Scans a journal to find the end of its valid batches and to detect a torn tail.
 fn read(journal: &Path) -> io::Result<Contents> {
     let file = File::open(journal)?;
     let mut reader = BufReader::with_capacity(64 << 10, file.try_clone()?);
@@ -140,7 +157,7 @@ fn read(journal: &Path) -> io::Result<Contents> {
             Found::Nothing => return Ok(Contents { end, is_torn: false }),
             Found::Damaged => {
                 let is_torn = has_hole(&file, end, reader.stream_position()?)? || {
-                    // Others behind it may have been torn as well.
+                    // Later batches may be torn too, so search on for a valid one.
                     loop {
                         match next_batch(&mut reader)? {
                             Found::Batch => break false,
@@ -155,7 +172,8 @@ fn read(journal: &Path) -> io::Result<Contents> {
     }
 }
 
-/// Whether a sector between two places has nothing but zeros, as one has that never got to the disk.
+/// Returns true if any full sector between `start` and `end` is all zeros, which indicates that it
+/// never reached the disk.
 fn has_hole(file: &File, start: u64, end: u64) -> io::Result<bool> {
     let mut at = start.next_multiple_of(SECTOR as u64);
     let mut sector = [0; SECTOR];
@@ -219,7 +237,8 @@ fn array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Hashes the next `len` bytes without keeping them: a damaged length may be any.
+/// Hashes the next `len` bytes without buffering them all, because a corrupt length can be
+/// arbitrarily large.
 fn skip(reader: &mut impl Read, len: u64, hash: &mut Xxh3) -> io::Result<()> {
     let mut chunk = [0; 4096];
     let mut left = len;
@@ -253,7 +272,7 @@ mod tests {
         FjallEngine::open(dir, &Options::default())
     }
 
-    /// Three batches; where each ends.
+    /// Writes three batches and returns the journal offset at which each ends.
     fn written(dir: &Path) -> Vec<u64> {
         let engine = open(dir).unwrap();
         let ends = (0..3).map(|number| {

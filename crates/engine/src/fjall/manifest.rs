@@ -1,13 +1,15 @@
-//! Checks fjall's manifests before fjall reads them.
+//! Verifies fjall's manifests before fjall opens them.
 //!
-//! The manifest of a keyspace lists its tables. fjall writes its checksum beside it and does not look at that when
-//! it opens: a flipped bit there makes it drop tables from the list, and delete them as leftovers, or ask for more
-//! memory than there is. So the checksum is compared here. Everything else that fjall reads (journal, tables) it
-//! checks itself. What fjall has written twice is put right (`rewritten.rs`).
+//! A keyspace's manifest lists its SSTs. fjall stores a checksum of the manifest but does not
+//! verify it on open. A flipped bit can make fjall drop SSTs from the list and delete them as
+//! orphans, or attempt a huge allocation. This module therefore verifies the checksum. fjall
+//! verifies journals and SSTs itself. A mismatch caused by fjall writing a manifest twice is
+//! repaired (`manifest_repair.rs`).
 //!
-//! The layout is that of fjall 3 (lsm-tree 3.1): in each folder of `keyspaces/` a file `current` with the manifest's
-//! number (u64, little-endian), its XXH3 (u128, little-endian) and a zero for that kind of checksum; the manifest is
-//! the file `v<number>`.
+//! The format is that of fjall 3 (lsm-tree 3.1). Each directory in `keyspaces/` has a file
+//! `current`, which holds the manifest number (u64, little-endian), the manifest's XXH3 checksum
+//! (u128, little-endian) and a zero byte for the checksum type. The manifest is the file
+//! `v<number>`.
 
 use std::{
     fs, io,
@@ -20,8 +22,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::rewritten;
 use crate::{Error, Result};
 
-/// Refuses a folder one of whose manifests is not what was written. A keyspace that is missing or half created is fine: fjall
-/// sees to those.
+/// Returns `Corrupt` if any manifest in `dir` fails verification. Missing and partially created
+/// keyspaces are accepted, because fjall handles them.
 pub(super) fn verify(dir: &Path) -> Result<()> {
     list(&dir.join("keyspaces"))?.iter().try_for_each(|keyspace| verify_keyspace(keyspace))
 }
@@ -29,31 +31,31 @@ pub(super) fn verify(dir: &Path) -> Result<()> {
 fn verify_keyspace(keyspace: &Path) -> Result<()> {
     let current = keyspace.join("current");
     let Some(bytes) = read(&current)? else {
-        // A keyspace without `current` was not created to the end, so it can't have tables yet. With tables, the
-        // file is lost, and fjall would delete the rest of the keyspace.
+        // A keyspace without `current` is only partially created, so it cannot have SSTs. If it
+        // does, the file has been lost, and fjall would delete the rest of the keyspace.
         if list(&keyspace.join("tables"))?.is_empty() {
             return Ok(());
         }
-        return Err(corrupt(&current, "it is missing, but there are tables"));
+        return Err(corrupt(&current, "the file is missing, but the keyspace has SSTs"));
     };
     let fields = bytes
         .split_first_chunk::<8>()
         .and_then(|(number, rest)| Some((number, rest.split_first_chunk()?)));
     let Some((number, (checksum, [0]))) = fields else {
-        return Err(corrupt(&current, "it has no checksum of the kind that is known"));
+        return Err(corrupt(&current, "missing checksum or unknown checksum type"));
     };
     let (number, checksum) = (u64::from_le_bytes(*number), u128::from_le_bytes(*checksum));
     let manifest = keyspace.join(format!("v{number}"));
     let Some(bytes) = read(&manifest)? else {
-        return Err(corrupt(&current, "it names a manifest that is not there"));
+        return Err(corrupt(&current, "the referenced manifest does not exist"));
     };
     if xxh3_128(&bytes) == checksum
         || rewritten::name_again(keyspace, number, checksum, &bytes)
-            .map_err(|error| io_error("repair of a manifest", &manifest, error))?
+            .map_err(|error| io_error("manifest repair", &manifest, error))?
     {
         return Ok(());
     }
-    Err(corrupt(&manifest, "its checksum is another one"))
+    Err(corrupt(&manifest, "manifest checksum mismatch"))
 }
 
 fn list(dir: &Path) -> Result<Vec<PathBuf>> {
@@ -66,7 +68,7 @@ fn list(dir: &Path) -> Result<Vec<PathBuf>> {
         entries => entries,
     };
     let paths = entries.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    paths.map_err(|error| io_error("listing of a folder", dir, error))
+    paths.map_err(|error| io_error("directory listing", dir, error))
 }
 
 fn read(path: &Path) -> Result<Option<Vec<u8>>> {
@@ -77,7 +79,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>> {
         {
             Ok(None)
         }
-        Err(error) => Err(io_error("read of a manifest", path, error)),
+        Err(error) => Err(io_error("manifest read", path, error)),
     }
 }
 
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
     use crate::{Engine, Family, Options, WriteBatch, fjall::FjallEngine};
 
-    /// Writes a table more.
+    /// Adds one SST to the database in `dir`.
     fn fill(dir: &Path) {
         let engine = FjallEngine::open(dir, &Options::default()).unwrap();
         let mut batch = WriteBatch::new();
@@ -117,7 +119,7 @@ mod tests {
         verify(&dir.path().join("lock")).unwrap();
     }
 
-    /// The last keyspace that has tables.
+    /// Returns the directory of the last keyspace that has SSTs.
     fn filled(dir: &Path) -> PathBuf {
         let mut keyspaces = list(&dir.join("keyspaces")).unwrap();
         keyspaces.retain(|keyspace| !list(&keyspace.join("tables")).unwrap().is_empty());
@@ -137,7 +139,7 @@ mod tests {
         fill(dir.path());
         let (number, now) = newest();
         assert_ne!(now, before);
-        // It could take the place of the newest one.
+        // Keep the previous manifest around, to check that verification does not fall back to it.
         fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
         for file in [current.clone(), keyspace.join(format!("v{number}"))] {
             let sound = fs::read(&file).unwrap();

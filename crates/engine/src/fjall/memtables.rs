@@ -1,7 +1,8 @@
-//! Memory of all memtables together.
+//! Enforces the memory limit for all memtables combined.
 //!
-//! fjall bounds each of them by what it counts. Small keys and values take more than that, and each family may have several that
-//! wait to become tables.
+//! fjall only limits each memtable separately, and its accounting underestimates the memory used by
+//! small keys and values. Each column family can also have several sealed memtables waiting to be
+//! flushed.
 
 use ::fjall::AbstractTree;
 
@@ -9,7 +10,8 @@ use super::{Core, FjallEngine};
 use crate::{Family, Result};
 
 impl Core {
-    /// Memory of all memtables: where keys and values are small it is half as much again as what fjall counts.
+    /// Returns the estimated memory use of all memtables. With small keys and values, it is 1.5
+    /// times the size that fjall reports.
     fn memtables_taken(&self) -> u64 {
         self.database.write_buffer_size() / 2 * 3
     }
@@ -28,8 +30,8 @@ impl Core {
 }
 
 impl FjallEngine {
-    /// Has memtables become tables before all of them together take more memory than they may, and waits when they do. The caller
-    /// holds `writing`.
+    /// Starts flushing the largest memtable once the memtables use two thirds of their memory
+    /// limit, and stalls while they exceed the limit. The caller must hold `writing`.
     pub(super) fn bound_memtables(&self) -> Result<()> {
         let (core, most) = (&*self.core, self.core.memtables_bytes);
         loop {

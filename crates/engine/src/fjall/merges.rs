@@ -1,11 +1,14 @@
-//! Merges that leave the disk to others: they wait while it has little room, and write in small steps (`growing.rs`).
+//! Throttles fjall's compactions. They pause while the disk is nearly full, and write back their
+//! output in small steps (`writeback.rs`).
 //!
-//! A disk that fills up in a thread of fjall stops the database for good. So a merge looks at the disk as it goes on, and
-//! waits while what is left belongs to others (`limits::DISK_MERGE_RESERVE_BYTES`). That there is room for it in the end is
-//! up to those who write ([`Engine::headroom`](crate::Engine::headroom)). fjall shows each pair to a filter on its way from
-//! table to table; this one keeps them all.
+//! If the disk fills up in a fjall background thread, the database is poisoned. A compaction
+//! therefore checks the free space as it runs, and pauses while it is below the reserve for other
+//! writers (`limits::DISK_MERGE_RESERVE_BYTES`). Writers are responsible for leaving enough space
+//! for the compaction to finish ([`Engine::headroom`](crate::Engine::headroom)). The checks run in
+//! a compaction filter that keeps every pair.
 //!
-//! The filter also bounds how many merges run at once, since each holds the table that it writes in memory.
+//! The filter also limits the number of concurrent compactions, because each holds its current
+//! output SST in memory.
 
 use std::{
     io,
@@ -28,20 +31,20 @@ use types::limits;
 
 use super::growing::Growing;
 
-/// Bytes of pairs between two looks at the disk.
+/// A compaction checks the disk each time it has processed this many bytes.
 const STEP: usize = 1 << 20;
 
-/// How long a merge waits before it looks again: nobody tells when space is freed.
+/// How often a paused compaction checks the free space.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// Gives each merge its filter.
+/// Throttling state shared by all compactions of a database.
 pub(super) struct Merges {
     dir: PathBuf,
-    /// Bytes of the disk that they leave free.
+    /// The disk space in bytes that compactions must leave free.
     reserve: AtomicU64,
     is_closed: AtomicBool,
     permits: Arc<Permits>,
-    /// Keyspaces and their folders, once they are open.
+    /// The name and SST directory of each keyspace. Set once the keyspaces are open.
     folders: OnceLock<Vec<(String, PathBuf)>>,
 }
 
@@ -53,7 +56,7 @@ impl Merges {
         Arc::new(Merges { dir, reserve, is_closed, permits, folders: OnceLock::new() })
     }
 
-    /// Says where the tables lie.
+    /// Records the SST directory of each keyspace.
     pub(super) fn begin(&self, keyspaces: &[Keyspace]) {
         let folder =
             |keyspace: &Keyspace| (keyspace.name().to_string(), keyspace.path().join("tables"));
@@ -65,18 +68,19 @@ impl Merges {
         folders.find(|(name, _)| name == keyspace).map(|(_, folder)| &**folder)
     }
 
-    /// Another reserve than the usual one.
+    /// Overrides the disk space reserve.
     #[cfg(test)]
     pub(super) fn leave(&self, bytes: u64) {
         self.reserve.store(bytes, Ordering::Relaxed);
     }
 
-    /// Ends merges that wait: the database is about to be closed, and the next start begins them again.
+    /// Aborts paused compactions because the database is closing. They run again after it is
+    /// reopened.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the disk has room for them.
+    /// Returns true if the disk has enough free space for compactions to proceed.
     pub(super) fn have_room(&self) -> bool {
         let (capacity, available) = disk_space(&self.dir);
         capacity == 0 || self.reserve.load(Ordering::Relaxed) <= available
@@ -85,25 +89,25 @@ impl Merges {
     fn wait_for_room(&self) -> io::Result<()> {
         while !self.have_room() {
             if self.is_closed.load(Ordering::Relaxed) {
-                return Err(io::Error::other("closed while a merge waited for room"));
+                return Err(io::Error::other("database closed while a compaction was waiting for disk space"));
             }
-            #[expect(clippy::disallowed_methods, reason = "nobody tells when space is freed")]
+            #[expect(clippy::disallowed_methods, reason = "there is no notification when disk space is freed")]
             std::thread::sleep(PATIENCE);
         }
         Ok(())
     }
 }
 
-/// A semaphore that serves merges in the order of their arrival.
+/// A FIFO semaphore that limits concurrent compactions.
 struct Permits {
-    /// The next merge's number.
+    /// The ticket number for the next compaction.
     arrived: AtomicU64,
-    /// Merges with a number below this may run.
+    /// Compactions with a ticket number below this may run.
     admitted: Mutex<u64>,
     released: Condvar,
 }
 
-/// Lets the next merge run when it is dropped.
+/// Permission to run a compaction. Dropping it admits the next one.
 struct Permit(Arc<Permits>);
 
 impl Permits {
@@ -114,7 +118,7 @@ impl Permits {
 
     fn acquire(self: &Arc<Permits>) -> Permit {
         let number = self.arrived.fetch_add(1, Ordering::Relaxed);
-        let admitted = self.admitted.lock().expect("counting does not panic");
+        let admitted = self.admitted.lock().expect("permit lock poisoned");
         drop(self.released.wait_while(admitted, |admitted| *admitted <= number));
         Permit(Arc::clone(self))
     }
@@ -122,12 +126,12 @@ impl Permits {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        *self.0.admitted.lock().expect("counting does not panic") += 1;
+        *self.0.admitted.lock().expect("permit lock poisoned") += 1;
         self.0.released.notify_all();
     }
 }
 
-/// What fjall is given for a keyspace.
+/// Creates the compaction filters for one keyspace.
 pub(super) struct Filters {
     pub(super) merges: Arc<Merges>,
     pub(super) keyspace: String,
@@ -135,7 +139,7 @@ pub(super) struct Filters {
 
 impl Factory for Filters {
     fn name(&self) -> &str {
-        "room on the disk"
+        "disk space throttle"
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
@@ -144,7 +148,7 @@ impl Factory for Filters {
             keyspace: self.keyspace.clone(),
             permit: None,
             growing: None,
-            // The first pair is a reason to look.
+            // Run the first check on the first pair.
             since_look: STEP,
         })
     }
@@ -153,9 +157,10 @@ impl Factory for Filters {
 struct Merge {
     merges: Arc<Merges>,
     keyspace: String,
-    /// Taken at the first look: fjall holds the locks of the tree while it makes the filter.
+    /// Acquired on the first check rather than on creation, because fjall holds the tree's locks
+    /// while it creates the filter.
     permit: Option<Permit>,
-    /// From the second look on: small merges have nothing to write out.
+    /// Used from the second check onward, because small compactions need no incremental writeback.
     growing: Option<Growing>,
     since_look: usize,
 }

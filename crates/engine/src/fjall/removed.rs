@@ -1,5 +1,5 @@
-//! Rows of removed keys that are still stored. A cursor of fjall passes one in a single step, however long it is, and can't be
-//! stopped meanwhile. Who must not be held up finds out before.
+//! Detects long runs of tombstones. A fjall iterator skips an entire run in one uninterruptible
+//! step, so a bounded iterator has to check for runs in advance.
 
 use ::fjall::Slice;
 use types::KeyRange;
@@ -7,11 +7,11 @@ use types::KeyRange;
 use super::{iter::Direction, size::overlaps, view::View};
 use crate::{Family, REMOVED_MAX};
 
-/// How many steps of a cursor such a look is good for.
+/// The number of iterator steps that one check covers.
 pub(super) const LOOK_STEPS: usize = 64;
 
-/// Whether a cursor may have to pass more than about [`REMOVED_MAX`] removed keys in its next [`LOOK_STEPS`] steps, when `ahead`
-/// is what is left of its range.
+/// Returns true if an iterator may have to skip more than about [`TOMBSTONES_MAX`] tombstones in
+/// its next [`CHECK_STEPS`] steps. `ahead` is the remainder of its range.
 pub(super) fn may_be_many(
     view: &View,
     family: Family,
@@ -21,7 +21,7 @@ pub(super) fn may_be_many(
     let in_tables = view.has_table(family, |table| {
         let (meta, removed) = (&table.metadata, table.metadata.tombstone_count);
         let keys = &meta.key_range;
-        // Among others they do not lie in a row.
+        // Assume that an SST has a long run only if most of its entries are tombstones.
         REMOVED_MAX as u64 <= removed
             && meta.item_count < 2 * removed
             && overlaps(ahead, keys.min(), keys.max())
@@ -29,13 +29,14 @@ pub(super) fn may_be_many(
     if in_tables {
         return true;
     }
-    // What is in memory can be looked at.
+    // The memtable is cheap to scan, so check it directly.
     let memtable = view.memtable(family);
     let Some(mut from) = memtable.items.front().map(|first| first.key().clone()) else {
         return false;
     };
     from.seqno = u64::MAX;
-    /// Keys of the memtable, and whether each was removed. (The entries have no public type.)
+    /// Maps memtable entries to `(key, is_tombstone)`. This is a macro because the entry type is
+    /// not public.
     macro_rules! keys {
         ($entries:expr) => {
             $entries.map(|entry| (entry.key().user_key.clone(), entry.key().is_tombstone()))
@@ -54,7 +55,8 @@ pub(super) fn may_be_many(
     }
 }
 
-/// Whether there are [`REMOVED_MAX`] removed keys in `range` before there are [`LOOK_STEPS`] others.
+/// Returns true if `keys` yields [`TOMBSTONES_MAX`] tombstones in `range` before it yields
+/// [`CHECK_STEPS`] live keys.
 fn begin_with_many(keys: impl Iterator<Item = (Slice, bool)>, range: &KeyRange) -> bool {
     let (mut removed, mut others) = (0, 0);
     for (key, is_removed) in keys {
@@ -85,7 +87,8 @@ mod tests {
         number.to_be_bytes().to_vec().into()
     }
 
-    /// How many pairs a cursor finds before it says that too many removed keys follow; all, if it does not.
+    /// Scans `range` with a bounded iterator and counts the pairs. Returns `Ok` if the scan
+    /// completes, and `Err` if it is interrupted.
     fn found(engine: &FjallEngine, range: &KeyRange, direction: Direction) -> Result<usize, usize> {
         let mut iter = engine.snapshot().unwrap().iter_briefly(F, range).unwrap();
         let step = |iter: &mut dyn Iter| match direction {
@@ -104,7 +107,7 @@ mod tests {
                 Err(error) => panic!("{error}"),
             }
         }
-        unreachable!("there are fewer pairs")
+        unreachable!("the scan must end before the counter overflows")
     }
 
     #[test]
@@ -113,7 +116,7 @@ mod tests {
         let engine = FjallEngine::open(dir.path(), &crate::Options::default()).unwrap();
         let mut batch = WriteBatch::new();
         (0..5000).for_each(|number| batch.put(F, key(number), "value"));
-        // Single ones everywhere, and a row in the middle.
+        // Write scattered tombstones, plus one long run in the middle.
         (0..5000).step_by(5).for_each(|number| batch.delete(F, key(number)));
         (2000..3500).for_each(|number| batch.delete(F, key(number)));
         engine.write(batch).unwrap();
@@ -125,7 +128,8 @@ mod tests {
             let first = KeyRange { start: key(0), end: key(2000) };
             assert_eq!(found(&engine, &first, direction), Ok(1600));
         }
-        // In a table it does not show where they are: these are less than half of it.
+        // An SST only exposes its tombstone count. Here that is less than half of the entries, so
+        // the run goes undetected.
         engine.flush().unwrap();
         assert_eq!(found(&engine, &all, Direction::Forward), Ok(2800));
         let mut batch = WriteBatch::new();

@@ -1,19 +1,27 @@
-//! Manifests that fjall has begun to write a second time.
+//! Repairs the checksum mismatch that arises when fjall writes a manifest twice.
 //!
-//! fjall writes the manifest `v<number>`, syncs it, and names it in `current`, with its checksum. If the last sync of that fails,
-//! the manifest does not count for fjall, though `current` names it. Another thread then writes the next one under the same
-//! number, and a process that dies before `current` follows leaves the checksum of something that is not there any more.
+//! fjall writes the manifest `v<number>`, fsyncs it, and then records its number and checksum in
+//! `current`. If the last fsync of that sequence fails, fjall considers the manifest uncommitted
+//! even though `current` refers to it. Another thread then writes the next manifest under the same
+//! number. If the process dies before updating `current`, the stored checksum belongs to contents
+//! that no longer exist.
 //!
-//! Nothing is lost by that. Both were made from the manifest before, whose tables stay until a next one counts, and so do the
-//! journals of what was to become tables. So the second one counts if it is whole. If the disk has nothing of it, the one
-//! before does: a manifest is synced before it is named, so that only a second writing can have emptied it.
+//! No data is lost in this case. Both versions were derived from the previous manifest. Its SSTs
+//! are kept until a new manifest is committed, and so are the journals of the data being flushed.
+//! The repair therefore adopts the second version if it is complete. If none of it reached the
+//! disk, the repair falls back to the previous manifest. That is safe because a manifest is fsynced
+//! before `current` refers to it, so only a second write can have emptied it.
 //!
-//! A flipped bit is no such case: without it, the checksum is right.
+//! A mismatch that a single flipped bit explains is corruption, and is not repaired.
 //!
-//! The layout is that of lsm-tree 3.1: sections, a list of them, and at the end
-//! `"SFA!" 1 0 | XXH3 of the list u128 | where it begins u64 | its length u64`. The list is `"TOC!" | sections u32`, then per
-//! section `start u64 | length u64 | name length u16 | name`. The section `tables` is `levels u8`, per level `runs u8`, per
-//! run `tables u32`, and per table `number u64 | 0 | XXH3 u128 | sequence number u64`. Integers are little-endian.
+//! The format is that of lsm-tree 3.1, with little-endian integers. A manifest holds its sections,
+//! then a table of contents (TOC), then a trailer:
+//!
+//! - The trailer is `"SFA!" 1 0 | XXH3 of the TOC u128 | TOC offset u64 | TOC length u64`.
+//! - The TOC is `"TOC!" | sections u32`, then for each section
+//!   `start u64 | length u64 | name length u16 | name`.
+//! - The section `tables` is `levels u8`, for each level `runs u8`, for each run `tables u32`, and
+//!   for each SST `number u64 | 0 | XXH3 u128 | sequence number u64`.
 
 use std::{fs, io, path::Path};
 
@@ -25,11 +33,12 @@ use super::start;
 
 const END_MAGIC: &[u8] = b"SFA!\x01\0";
 
-/// Bytes behind the list of sections.
+/// The size of the trailer that follows the table of contents.
 const END_BYTES: usize = END_MAGIC.len() + 16 + 8 + 8;
 
-/// Has `current` of a keyspace name a manifest that is whole. It names the one with this `number` now, which is `found`, and whose
-/// checksum is not `checksum`. Returns false, and changes nothing, unless that is so because fjall wrote it twice.
+/// Points a keyspace's `current` file at a complete manifest. The file currently refers to manifest
+/// `number`, whose contents `found` do not match `checksum`. Returns false without changing
+/// anything unless the mismatch is due to fjall writing the manifest twice.
 pub(super) fn name_again(
     keyspace: &Path,
     number: u64,
@@ -37,7 +46,8 @@ pub(super) fn name_again(
     found: &[u8],
 ) -> io::Result<bool> {
     let path = |number: u64| keyspace.join(format!("v{number}"));
-    // Only the newest one is written twice. The number in `current` may be what is damaged.
+    // Only the newest manifest can have been written twice. If a newer one exists, the number in
+    // `current` may be corrupt.
     if path(number + 1).try_exists()? {
         return Ok(false);
     }
@@ -57,7 +67,7 @@ pub(super) fn name_again(
     if is_flipped(found, checksum) {
         return Ok(false);
     }
-    // Its sync may have failed, too.
+    // The fsync of this manifest may have failed too.
     start::write_again(&path(number), &manifest)?;
     let mut current = number.to_le_bytes().to_vec();
     current.extend_from_slice(&xxh3_128(&manifest).to_le_bytes());
@@ -66,12 +76,14 @@ pub(super) fn name_again(
     Ok(true)
 }
 
-/// Whether these are what a power cut leaves of a file that was not synced: nothing, or zeros where its end should be.
+/// Returns true if the file looks unsynced after a power failure, meaning that it is empty or has
+/// zeros in place of its trailer.
 fn is_unwritten(manifest: &[u8]) -> bool {
     manifest.iter().rev().take(END_BYTES).all(|byte| *byte == 0)
 }
 
-/// Whether one flipped bit, in the manifest or in its checksum, is why they don't fit. Takes a second for a thousand tables.
+/// Returns true if a single flipped bit in the manifest or the checksum explains the mismatch. This
+/// takes about a second for a manifest with a thousand SSTs.
 fn is_flipped(manifest: &[u8], checksum: u128) -> bool {
     let mut manifest = manifest.to_owned();
     (xxh3_128(&manifest) ^ checksum).is_power_of_two()
@@ -84,7 +96,8 @@ fn is_flipped(manifest: &[u8], checksum: u128) -> bool {
         })
 }
 
-/// The numbers of the tables that a manifest lists; an error unless it is whole.
+/// Returns the numbers of the SSTs that a manifest lists, or an error if the manifest is incomplete
+/// or malformed.
 fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
     const NOT_WHOLE: DecodeError = DecodeError::Invalid("manifest");
     let part = |start: u64, len: u64| {
@@ -135,7 +148,7 @@ mod tests {
         FjallEngine::open(dir, &Options::default())
     }
 
-    /// The keyspace with this number, the number of its manifest, and that.
+    /// Returns the directory, current manifest number and manifest contents of the given keyspace.
     fn manifest(dir: &Path, keyspace: u32) -> (PathBuf, u64, Vec<u8>) {
         let keyspace = dir.join("keyspaces").join(keyspace.to_string());
         let current = fs::read(keyspace.join("current")).unwrap();
@@ -144,7 +157,8 @@ mod tests {
         (keyspace, number, manifest)
     }
 
-    /// A database with two numbered batches, both in tables; returns the manifest of the first family when it had one.
+    /// Creates a database with two numbered batches, each flushed to its own SST. Returns the first
+    /// column family's manifest as of the first flush.
     fn flushed_twice(dir: &Path) -> Vec<u8> {
         let engine = open(dir).unwrap();
         write_numbered(&engine, 0).unwrap();
@@ -177,7 +191,7 @@ mod tests {
         let sound = dir.path().join("sound");
         let before = flushed_twice(&sound);
         let len = manifest(&sound, 1).2.len();
-        // `current` has the checksum of the first one, which lists both tables.
+        // `current` keeps the checksum of the first version, which lists both SSTs.
         for (case, second) in
             [("whole", before.clone()), ("empty", Vec::new()), ("zeros", vec![0; len])]
         {
@@ -194,7 +208,8 @@ mod tests {
         }
     }
 
-    /// Damages a keyspace, given its folder, the number of its newest manifest, and the manifest before.
+    /// Corrupts a keyspace, given its directory, its newest manifest number and the contents of the
+    /// previous manifest.
     type Damage = fn(&Path, u64, &[u8]);
 
     #[test]
@@ -203,22 +218,22 @@ mod tests {
         let sound = dir.path().join("sound");
         let before = flushed_twice(&sound);
         let cases: [(&str, Damage); 4] = [
-            ("no manifest before", |keyspace, number, _| {
-                // fjall removes it as well, at some time.
+            ("previous manifest is missing", |keyspace, number, _| {
+                // fjall may already have deleted this file.
                 let _ = fs::remove_file(keyspace.join(format!("v{}", number - 1)));
                 fs::write(keyspace.join(format!("v{number}")), "").unwrap();
             }),
-            ("a table of the one before is gone", |keyspace, number, before| {
+            ("previous manifest lists a missing SST", |keyspace, number, before| {
                 fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
                 fs::write(keyspace.join(format!("v{number}")), "").unwrap();
                 let table = tables(before).unwrap()[0];
                 fs::remove_file(keyspace.join("tables").join(table.to_string())).unwrap();
             }),
-            ("it is not the newest one", |keyspace, number, before| {
+            ("a newer manifest exists", |keyspace, number, before| {
                 fs::write(keyspace.join(format!("v{number}")), before).unwrap();
                 fs::write(keyspace.join(format!("v{}", number + 1)), before).unwrap();
             }),
-            ("it is something else", |keyspace, number, before| {
+            ("manifest holds garbage", |keyspace, number, before| {
                 fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
                 fs::write(keyspace.join(format!("v{number}")), [7; 300]).unwrap();
             }),

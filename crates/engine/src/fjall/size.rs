@@ -1,8 +1,9 @@
-//! How large a range is and where its middle lies.
+//! Estimates the size and the middle key of a range in a fjall database.
 //!
-//! fjall tells the size of whole tables only. So a table that a range cuts is read once in its life, and a key per
-//! [`CHUNK`] bytes of it is remembered: tables never change. What is in the memtable is counted each time, what
-//! waits to become a table is not seen. Old versions and deletions count as well until they are compacted away.
+//! fjall only reports the sizes of whole SSTs. An SST that partially overlaps a range is therefore
+//! scanned, and one key is sampled per [`CHUNK`] bytes. SSTs are immutable, so each is scanned at
+//! most once. The active memtable is scanned on every call, and sealed memtables are ignored.
+//! Overwritten values and tombstones are counted until compaction removes them.
 
 use std::{
     collections::HashMap,
@@ -18,10 +19,11 @@ use crate::{
     middle::{Chunk, EXACT_BYTES, every_pair, middle_of, settle},
 };
 
-/// Bytes between two keys that are remembered of a table: 256 of them for a full table.
+/// The number of bytes between sampled keys. A full 64 MiB SST yields 256 samples.
 const CHUNK: u64 = 256 << 10;
 
-/// The entries of a table as [`sample`] takes them. Not a function, since the types of a table have no public names.
+/// Scans an SST into the form that [`sample`] expects. This is a macro because the SST types are
+/// not public.
 macro_rules! scan {
     ($table:expr) => {
         $table.scan()?.map(|item| {
@@ -31,17 +33,17 @@ macro_rules! scan {
     };
 }
 
-/// Chunks of tables, by family and number of the table.
+/// Sampled chunks, keyed by column family and SST number.
 type Known = HashMap<(Family, u64), Arc<[Chunk]>>;
 
-/// What is remembered of the tables.
+/// A cache of key samples from SSTs.
 #[derive(Default)]
 pub(super) struct Samples {
     tables: Mutex<Known>,
 }
 
 impl Samples {
-    /// About how many bytes the keys and values of `range` take.
+    /// Returns the approximate size of the keys and values in `range`.
     pub(super) fn bytes(&self, core: &Core, family: Family, range: &KeyRange) -> Result<u64> {
         let tree = &core.keyspace(family).tree;
         let mut sum = 0;
@@ -68,7 +70,7 @@ impl Samples {
         Ok(sum)
     }
 
-    /// A key that halves `range`, roughly.
+    /// Returns a key that splits `range` roughly in half by size.
     pub(super) fn middle_key(
         &self,
         snapshot: &FjallSnapshot,
@@ -83,7 +85,7 @@ impl Samples {
         settle(&mut iter, &middle_of(&chunks))
     }
 
-    /// What is known of the keys of `range`, by key.
+    /// Returns the memtable and SST chunks that end in `range`, sorted by key.
     fn chunks(&self, core: &Core, family: Family, range: &KeyRange) -> Result<Vec<Chunk>> {
         let tree = &core.keyspace(family).tree;
         let mut chunks: Vec<Chunk> = tree
@@ -108,7 +110,7 @@ impl Samples {
         Ok(chunks)
     }
 
-    /// The chunks of a table, which is read if they are not known.
+    /// Returns the chunks of an SST, sampling it if they are not cached.
     fn of_table(
         &self,
         core: &Core,
@@ -123,17 +125,17 @@ impl Samples {
         Ok(chunks)
     }
 
-    /// Drops what is known of tables of `family` that are gone.
+    /// Drops the samples of `family`'s SSTs that no longer exist.
     fn forget(&self, family: Family, lives: impl Fn(u64) -> bool) {
         self.tables().retain(|(f, id), _| *f != family || lives(*id));
     }
 
     fn tables(&self) -> MutexGuard<'_, Known> {
-        self.tables.lock().expect("nobody panics with the samples in hand")
+        self.tables.lock().expect("sample cache lock poisoned")
     }
 }
 
-/// Cuts the entries of a table, given as key and bytes, into chunks.
+/// Groups the entries of an SST, given as key and size, into chunks.
 fn sample(
     entries: impl Iterator<Item = ::fjall::Result<(Slice, u64)>>,
 ) -> ::fjall::Result<Vec<Chunk>> {
@@ -149,12 +151,13 @@ fn sample(
     Ok(chunks)
 }
 
-/// The chunk with a key of its own, which shares no memory with the block that it came from.
+/// Returns a copy of `chunk` with its own key allocation, so that it does not pin the block it was
+/// read from.
 fn apart(chunk: &Chunk) -> Chunk {
     Chunk { last: Bytes::copy_from_slice(&chunk.last), bytes: chunk.bytes }
 }
 
-/// Whether a key from `min` to `max` can lie in `range`.
+/// Returns true if the inclusive key range from `min` to `max` overlaps `range`.
 pub(super) fn overlaps(range: &KeyRange, min: &[u8], max: &[u8]) -> bool {
     &range.start[..] <= max && (range.end.is_empty() || min < &range.end[..])
 }

@@ -1,13 +1,14 @@
-//! What a start does before fjall opens its files.
+//! Startup checks and repairs that run before fjall opens its files.
 //!
-//! **A creation that was cut short is begun again.** fjall makes a lock, an empty journal and an empty folder for keyspaces,
-//! and then the file `version`; killed in between, it finds files next time where it expects none. Nothing was ever written
-//! to such a database. One that has data and no whole `version` is damaged.
+//! **An interrupted database creation is restarted.** fjall creates a lock file, an empty journal
+//! and an empty keyspace directory, and then the file `version`. If it is killed in between, the
+//! next open fails on the leftover files. Such a database never held data, so the leftovers are
+//! removed. A database that has data but no complete `version` file is corrupt.
 //!
-//! **Names and `version` are made durable.** The last process may have died, or a sync of it have failed, after a file had
-//! its name in the machine's memory and before the disk had it. fjall goes on from what it finds and removes what that
-//! replaces. The files themselves need no such care: tables and manifests get their names after they were synced. Journals do
-//! (`journal.rs`).
+//! **Directory entries and `version` are made durable.** The previous process may have crashed, or
+//! had an fsync fail, after creating a directory entry but before it reached the disk. fjall trusts
+//! the files it finds and deletes the ones they supersede. SST and manifest contents need no such
+//! care, because they are fsynced before they are referenced. Journal contents do (`journal.rs`).
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -20,33 +21,33 @@ use std::{
 use super::{journal, manifest};
 use crate::{Error, Result};
 
-/// Written last when a database is created.
+/// The file that fjall writes last when it creates a database.
 const MARKER: &str = "version";
 
-/// `FJL` and the version of the format.
+/// The size of the marker file, which holds `FJL` and a format version byte.
 const MARKER_BYTES: usize = 4;
 
 const KEYSPACES: &str = "keyspaces";
 
-/// Makes the database in `dir` ready for fjall, if there is one.
+/// Validates and repairs the database in `dir`, if there is one, so that fjall can open it safely.
 pub(super) fn prepare(dir: &Path) -> Result<()> {
     let failed = |operation| {
         move |source| Error::Io { operation, path: dir.to_owned(), source: Arc::new(source) }
     };
     let marker = dir.join(MARKER);
-    let found = read_if_there(&marker).map_err(failed("read of the version"))?;
+    let found = read_if_there(&marker).map_err(failed("version file read"))?;
     if found.len() < MARKER_BYTES {
-        if has_data(dir).map_err(failed("look at the files"))? {
-            let detail = "it is not whole, but there are data".to_owned();
+        if has_data(dir).map_err(failed("check for existing data"))? {
+            let detail = "the file is missing or truncated, but the database has data".to_owned();
             return Err(Error::Corrupt { path: marker, detail });
         }
-        return remove_leftovers(dir).map_err(failed("removal of an unfinished database"));
+        return remove_leftovers(dir).map_err(failed("cleanup of an incomplete database"));
     }
     manifest::verify(dir)?;
     journal::make_durable(dir)?;
     write_again(&marker, &found)
         .and_then(|()| sync_folders(dir))
-        .map_err(failed("sync of the folders"))
+        .map_err(failed("directory fsync"))
 }
 
 fn has_data(dir: &Path) -> io::Result<bool> {
@@ -69,14 +70,14 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes durable what was read from a file.
+/// Rewrites a file in place with the `bytes` that were read from it, and fsyncs it.
 pub(super) fn write_again(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()
 }
 
-/// Makes the names of the keyspaces durable: fjall sees to what is in them.
+/// Fsyncs the directory that holds the keyspaces. fjall syncs the contents of each keyspace itself.
 pub(super) fn sync_keyspaces(dir: &Path) -> io::Result<()> {
     sync(&dir.join(KEYSPACES))
 }
@@ -123,7 +124,7 @@ mod tests {
         FjallEngine::open(dir, &Options::default())
     }
 
-    /// The steps of a creation, in order: each adds one thing.
+    /// The steps in which fjall creates a database, in order.
     const STEPS: [fn(&Path) -> io::Result<()>; 7] = [
         |_| Ok(()),
         |dir| fs::create_dir_all(dir),

@@ -1,12 +1,15 @@
-//! Syncs of fjall's journals that tell the truth.
+//! Fsyncs fjall's journals without missing writeback errors.
 //!
-//! Linux tells each open file once that what was written to it did not reach the disk. fjall has one handle on its journal,
-//! which several threads sync: a thread that is told stops the database a moment later, and who syncs in between is told that
-//! all is well. So the engine syncs by handles of its own. One must be open before anything is written, or what it syncs is
-//! written again by it. That makes one sync of the disk, as before: fjall only hands over what it has buffered.
+//! Linux reports a writeback error once to each open file handle. fjall has a single journal
+//! handle, which several threads fsync. The thread that receives the error poisons the database
+//! shortly afterwards, but an fsync by another thread in between reports success. The engine
+//! therefore fsyncs through its own handles. Each handle must be opened before the data is written,
+//! or else the data is rewritten through it. This still costs only one disk sync, because fjall is
+//! only asked to hand its buffer to the OS.
 //!
-//! fjall begins a new journal whenever it likes. Until that has something, and the one before was synced once more, both are
-//! synced; a sync of a file without news costs next to nothing.
+//! fjall can start a new journal at any time. Both journals are fsynced until the new one has data
+//! and the old one has been fsynced once more. An fsync of a file with no dirty pages is nearly
+//! free.
 
 use std::{
     fs::File,
@@ -17,10 +20,10 @@ use std::{
 
 use super::journal;
 
-/// Handles on the journals that are in use.
+/// The engine's own file handles for the active journals.
 pub(super) struct Syncs {
     dir: PathBuf,
-    /// Oldest first, never empty.
+    /// The tracked journals, oldest first. Never empty.
     journals: Mutex<Vec<Journal>>,
 }
 
@@ -28,40 +31,42 @@ pub(super) struct Syncs {
 struct Journal {
     number: u64,
     file: Arc<File>,
-    /// Whether its name is known to be durable.
+    /// True if the journal's directory entry is known to be durable.
     is_named: bool,
 }
 
 impl Syncs {
-    /// Begins with the newest journal in `dir`, to which nobody has written yet.
+    /// Starts tracking the newest journal in `dir`. This process must not have written to it yet.
     pub(super) fn new(dir: &Path) -> io::Result<Syncs> {
         let newest = journal::journals(dir)?.pop().ok_or(io::ErrorKind::NotFound)?;
         let journals = Mutex::new(vec![Journal::open(newest.0, &newest.1)?]);
         Ok(Syncs { dir: dir.to_owned(), journals })
     }
 
-    /// Takes note of a journal that fjall has begun. To be called after each write, before the next one.
+    /// Starts tracking any journals that fjall has created since the last call. Must be called
+    /// after each write and before the next.
     pub(super) fn follow(&self) -> io::Result<()> {
         let mut journals = self.journals();
         loop {
-            let number = journals.last().expect("there is one").number + 1;
+            let number = journals.last().expect("at least one journal must be tracked").number + 1;
             let path = self.dir.join(format!("{number}.jnl"));
             if !path.try_exists()? {
                 return Ok(());
             }
             let journal = Journal::open(number, &path)?;
             if journal::is_used(&journal.file)? {
-                // By the write before this call: a sync in between may have failed without this handle being told.
+                // The preceding write already went to this journal. An fsync may have failed before
+                // this handle was opened, so rewrite the data.
                 journal::write_contents_again(&path, &journal.file)?;
             }
             journals.push(journal);
         }
     }
 
-    /// Returns when everything that was written before the call is durable.
+    /// Blocks until all earlier writes are durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         let journals = self.journals().clone();
-        // What is before this one gets no more writes.
+        // Find the newest journal that has data. Older journals receive no more writes.
         let mut current = journals.len() - 1;
         while 0 < current && !journal::is_used(&journals[current].file)? {
             current -= 1;
@@ -80,7 +85,7 @@ impl Syncs {
     }
 
     fn journals(&self) -> MutexGuard<'_, Vec<Journal>> {
-        self.journals.lock().expect("nobody panics with the journals in hand")
+        self.journals.lock().expect("journal list lock poisoned")
     }
 }
 
@@ -114,7 +119,7 @@ mod tests {
         begin(dir.path(), 5, &[0; 10]);
         syncs.follow().unwrap();
         syncs.sync().unwrap();
-        assert_eq!(numbers(&syncs), [4, 5], "fjall may not have gone on to it");
+        assert_eq!(numbers(&syncs), [4, 5], "fjall may still be writing to the old journal");
         begin(dir.path(), 5, &[1; 10]);
         syncs.sync().unwrap();
         assert_eq!(numbers(&syncs), [5]);

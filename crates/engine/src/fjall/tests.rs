@@ -1,4 +1,4 @@
-//! Tests of what the engine does beyond calling fjall.
+//! Tests for the engine's workarounds for fjall's limitations.
 
 use super::*;
 use crate::write_buffer::WriteBuffer;
@@ -15,18 +15,19 @@ fn a_family_without_tables_does_not_hold_back_the_journals() {
     };
     write(&|batch| batch.put(Family::Lock, "k", "lock"));
     write(&|batch| batch.delete(Family::Lock, "k"));
-    // More than fjall puts into one journal.
+    // Write more than fits in one journal.
     for number in 0..70_u8 {
         write(&|batch| batch.put(Family::Default, vec![number], vec![number; 1 << 20]));
     }
     let core = &*engine.core;
-    // The first table has the next journal begun. That of the locks comes to nothing before the data are in tables.
+    // The first flush starts a new journal. Compaction removes the lock column family's only SST
+    // before the default column family is flushed.
     core.keyspace(Family::Lock).rotate_memtable_and_wait().unwrap();
     core.keyspace(Family::Lock).major_compact().unwrap();
     assert_eq!(core.keyspace(Family::Lock).table_count(), 0);
     core.keyspace(Family::Default).rotate_memtable_and_wait().unwrap();
     core.keyspace(Family::Meta).rotate_memtable_and_wait().unwrap();
-    assert_eq!(core.database.journal_count(), 2, "nothing else frees it");
+    assert_eq!(core.database.journal_count(), 2, "fjall should not free the old journal by itself");
 
     write(&|batch| batch.put(Family::Default, "one", "more"));
     core.wait_until(|| core.database.journal_count() == 1).unwrap();
@@ -53,7 +54,7 @@ fn after_one_compaction_no_cursor_passes_removed_keys() {
     };
     write(&|batch, family, key| batch.put(family, key, "value"));
     engine.flush().unwrap();
-    // Somebody reads until the end.
+    // Hold a snapshot while the keys are deleted.
     let before = engine.snapshot().unwrap();
     write(&|batch, family, key| batch.delete(family, key));
     drop(before);
@@ -61,8 +62,8 @@ fn after_one_compaction_no_cursor_passes_removed_keys() {
     for family in families {
         let version = ::fjall::AbstractTree::current_version(&fjall.core.keyspace(family).tree);
         let rows: u64 = version.iter_tables().map(|table| table.metadata.item_count).sum();
-        // New tables may have a key of the engine's own.
-        assert!(rows < 10, "a cursor over {} passes {rows} rows", family.name());
+        // New SSTs may contain the engine's no-op key.
+        assert!(rows < 10, "column family {} still has {rows} entries", family.name());
     }
 }
 
@@ -83,7 +84,8 @@ fn merges_wait_for_room_and_nobody_waits_for_them() {
     }
     engine.core.wait_until(|| 0 < engine.core.database.active_compactions()).unwrap();
     assert!(4 <= runs(&engine));
-    // Closing it does not wait either. The next start has room.
+    // Closing must not block either. Reopening restores the default reserve, so the compaction can
+    // run.
     drop(engine);
     let engine = open();
     engine.core.wait_until(|| runs(&engine) < 4).unwrap();
@@ -97,7 +99,8 @@ fn a_writer_does_not_wait_for_a_merge_that_was_never_started() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), &Options::default()).unwrap();
     let tree = &engine.core.keyspace(Family::Default).tree;
-    // These flushes request no merge, like those whose requests came while another merge held the level below.
+    // These flushes do not request a compaction. The same state arises when the requests arrive
+    // while another compaction holds the next level.
     for _ in 0..=RUNS_MAX {
         tree.insert("k", "old", 0);
         tree.flush_active_memtable(0).unwrap();
@@ -133,7 +136,8 @@ fn large_values_are_merged_before_there_are_many_tables_of_them() {
     }
     assert!(most <= RUNS_MIN + SEALED_MEMTABLES_MAX + 1, "{most} runs");
 
-    // Merges that can't go on hold up nobody, as long as fjall itself does not.
+    // Compactions that are waiting for disk space must not stall writes until L0 nears fjall's own
+    // limit.
     engine.core.merges.leave(u64::MAX);
     (0..24).for_each(write);
     assert!(RUNS_MIN + SEALED_MEMTABLES_MAX + 1 < runs());

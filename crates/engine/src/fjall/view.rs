@@ -1,8 +1,9 @@
-//! What a snapshot reads from: memtables and tables, as they were when it was published.
+//! The memtables and SSTs that a snapshot reads from, captured when the snapshot is published.
 //!
-//! lsm-tree looks them up for each read, in a list that it saves with five syncs, and keeps locked meanwhile, whenever a memtable has
-//! become a table or a merge is done. A read of some microseconds would wait for the disk there, and with it whatever its thread has to
-//! do for others. So the one who publishes looks them up, once for all readers.
+//! lsm-tree looks these up in its version list on every read. After each flush or compaction, it
+//! keeps that list locked while it persists it with five fsyncs. A read that normally takes
+//! microseconds would then wait for the disk, and so would every other request on its thread. The
+//! publishing writer therefore does the lookup once, on behalf of all readers.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -14,36 +15,39 @@ use lsm_tree::{
 use super::Core;
 use crate::Family;
 
-/// Pairs between two bounds, to be read from both ends.
+/// A double-ended iterator over the pairs in a key range.
 pub(super) type Pairs = Box<dyn DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + Send>;
 
-/// Bounds of keys.
+/// The lower and upper bound of a key range.
 pub(super) type Bounds = (Bound<Slice>, Bound<Slice>);
 
-/// A state of the database.
+/// A point-in-time view of the database.
 pub(super) struct View {
-    /// Keeps merges from dropping what this state has.
+    /// Prevents compactions from dropping the versions that this view can see.
     snapshot: ::fjall::Snapshot,
     families: [Held; Family::ALL.len()],
 }
 
-/// What there is of a family. (The lists themselves have types without names.)
+/// The memtables and SSTs of one column family. Closures capture lsm-tree's version types, which
+/// are not public.
 struct Held {
-    /// The one that is written to, and before it those that were no tables yet; the newest first.
+    /// The active memtable followed by the sealed ones, newest first.
     memtables: Vec<Arc<Memtable>>,
-    /// Whether none of them is missing.
+    /// True if `memtables` includes every sealed memtable.
     is_whole: bool,
     tables: Box<Tables>,
     range: Box<Range>,
 }
 
-/// Shows tables until one is enough, the newest ones first: those that may have a key, or all.
+/// Visits SSTs, newest first, until the visitor returns true. If a key is given, only visits the
+/// SSTs that may contain it.
 type Tables = dyn Fn(Option<&[u8]>, &mut Enough<'_>) + Send + Sync;
 type Enough<'a> = dyn FnMut(&Table) -> bool + 'a;
 type Range = dyn Fn(&Bounds, SeqNo) -> Pairs + Send + Sync;
 
 impl View {
-    /// What there is now. `before` is the view that was published last; nobody writes meanwhile.
+    /// Captures the current state. `previous` is the last published view. There must be no
+    /// concurrent writes.
     pub(super) fn of(core: &Core, before: Option<&View>) -> View {
         let snapshot = core.database.snapshot();
         let held = |family| {
@@ -75,7 +79,7 @@ impl View {
         (self.family(family).range)(bounds, self.snapshot.seqno())
     }
 
-    /// Whether there is a table like that.
+    /// Returns true if any SST of `family` satisfies `predicate`.
     pub(super) fn has_table(&self, family: Family, is_it: impl Fn(&Table) -> bool) -> bool {
         let mut found = false;
         (self.family(family).tables)(None, &mut |table| {
@@ -85,7 +89,7 @@ impl View {
         found
     }
 
-    /// The memtable that was written to.
+    /// Returns the memtable that was active when the view was captured.
     pub(super) fn memtable(&self, family: Family) -> &Memtable {
         &self.family(family).memtables[0]
     }
@@ -95,13 +99,15 @@ impl Held {
     fn of(keyspace: &Keyspace, before: &[Arc<Memtable>]) -> Held {
         let tree = &keyspace.tree;
         let latest = tree.get_version_history_lock().latest_version();
-        // In this order: what leaves the memory meanwhile is in the tables that are asked for last.
+        // Count the sealed memtables before reading the SST list, so that a memtable flushed in
+        // between is in that list.
         let waiting = tree.sealed_memtable_count();
         let version = tree.current_version();
         let mut memtables = vec![Arc::clone(&latest.active_memtable)];
         let older = before.iter().filter(|memtable| memtable.id() != latest.active_memtable.id());
         memtables.extend(older.take(waiting).cloned());
-        // They are numbered. A large batch may fill several at once, of which nobody has seen the first ones.
+        // Memtable IDs are consecutive, so a gap means that one is missing. A large batch can fill
+        // several memtables that no earlier view has seen.
         let is_whole = waiting < memtables.len()
             && memtables.windows(2).all(|pair| pair[0].id() == pair[1].id() + 1);
         Held {

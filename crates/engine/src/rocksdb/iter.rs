@@ -1,4 +1,4 @@
-//! A cursor over one column family of a RocksDB snapshot.
+//! An iterator over one column family of a RocksDB snapshot.
 
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use types::KeyRange;
 use super::{View, ViewInner};
 use crate::{Family, Iter, Result};
 
-/// Bytes that a long walk asks the disk for at once.
+/// The readahead size for large scans.
 const SCAN_READAHEAD: usize = 2 << 20;
 
-/// The cursor.
+/// An [`Iter`] over a RocksDB snapshot.
 pub(super) struct RocksIter {
-    /// Borrows from `view`: see [`RocksIter::with`]. Declared, and so dropped, before it.
+    /// Borrows from `view` (see [`RocksIter::with`]). It must be declared before `view` so that it
+    /// is dropped first.
     iter: DBRawIterator<'static>,
     range: KeyRange,
     view: Arc<ViewInner>,
@@ -24,7 +25,7 @@ impl RocksIter {
         RocksIter::with(ReadOptions::default(), view, family, range)
     }
 
-    /// A cursor that leaves the block cache as it is, and reads ahead.
+    /// Creates an iterator for a large scan. It uses readahead and does not fill the block cache.
     pub(super) fn scan(view: &View, family: Family, range: &KeyRange) -> RocksIter {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -40,20 +41,22 @@ impl RocksIter {
             options.set_iterate_upper_bound(&range.end[..]);
         }
         let iter = view.core.database.raw_iterator_cf_opt(view.core.family(family), options);
-        // SAFETY: only the lifetime changes. The iterator borrows the database and uses the snapshot, which both
-        // stay where they are and alive as long as `view` is; the cursor holds `view` and drops the iterator
-        // before it (fields are dropped in the order of their declaration), and hands the iterator to nobody.
+        // SAFETY: the transmute only extends the lifetime. The iterator borrows the database and
+        // uses the snapshot, and neither moves nor is dropped while `view` is alive. `RocksIter`
+        // holds `view` and drops the iterator first, because fields are dropped in declaration
+        // order. The raw iterator never escapes `RocksIter`.
         let iter =
             unsafe { std::mem::transmute::<DBRawIterator<'_>, DBRawIterator<'static>>(iter) };
         RocksIter { iter, range: range.clone(), view }
     }
 
-    /// Whether the last move found a pair. RocksDB's iterators are not valid after an error, too.
+    /// Returns whether the last move landed on a pair. An error also invalidates a RocksDB
+    /// iterator, so this checks its status.
     fn found(&self) -> Result<bool> {
         if self.iter.valid() {
             return Ok(true);
         }
-        self.iter.status().map_err(|error| self.view.core.fail("read of a table", error))?;
+        self.iter.status().map_err(|error| self.view.core.fail("SST read", error))?;
         Ok(false)
     }
 }
@@ -119,10 +122,10 @@ impl Iter for RocksIter {
     }
 
     fn key(&self) -> &[u8] {
-        self.iter.key().expect("the cursor is valid")
+        self.iter.key().expect("iterator must be valid")
     }
 
     fn value(&self) -> &[u8] {
-        self.iter.value().expect("the cursor is valid")
+        self.iter.value().expect("iterator must be valid")
     }
 }

@@ -1,9 +1,11 @@
-//! Room on the disk for RocksDB's merges.
+//! Keeps RocksDB's compactions from filling the disk.
 //!
-//! A merge writes all of its output before its input goes, and a disk that fills up meanwhile stops the database for
-//! good. RocksDB does not look at the disk, but it begins no merge that could take its tables above a given size, and
-//! tries again a second later. So it is told that size whenever tables come or go: what they take and what is free, but
-//! for the part that belongs to others (`limits::DISK_MERGE_RESERVE_BYTES`).
+//! A compaction writes all of its output before it deletes its input, and running out of space in
+//! between poisons the engine. RocksDB does not check the free space itself. However, it defers any
+//! compaction that could push the total SST size above a configured limit, and retries a second
+//! later. This module updates that limit whenever SSTs are created or deleted. The limit is the
+//! current SST size plus the free space, minus the reserve for other writers
+//! (`limits::DISK_MERGE_RESERVE_BYTES`).
 
 use std::{
     path::{Path, PathBuf},
@@ -17,59 +19,62 @@ use ::rust_rocksdb::sst_file_manager::SstFileManager;
 use runtime::real::disk_space;
 use types::limits;
 
-/// With more of the disk free than this there is room for every merge.
-const FREE_ENOUGH: u64 = 4 << 30;
+/// With this much free space beyond the reserve, any compaction fits and no limit is set.
+const AMPLE_FREE_BYTES: u64 = 4 << 30;
 
-/// RocksDB stops for good when its tables reach the size that it was told, as those that it makes of memtables may do.
-/// So it is told so much more, and that merges leave this free as well.
+/// Added to both the space limit and the compaction buffer. RocksDB fails permanently if its SSTs
+/// reach the limit, which a flush could cause. The slack prevents this without giving compactions
+/// more space.
 const SLACK: u64 = 4 << 30;
 
-/// More than any disk has.
-const NO_MERGES: u64 = 1 << 60;
+/// A compaction buffer larger than any disk, which blocks all compactions.
+const NO_COMPACTIONS: u64 = 1 << 60;
 
-/// Tells RocksDB how much its tables may take.
+/// Maintains RocksDB's limit on the total SST size.
 #[derive(Clone)]
-pub(super) struct Room {
+pub(super) struct SpaceLimit {
     dir: PathBuf,
-    /// Bytes of the disk that merges leave free.
+    /// The disk space in bytes that compactions must leave free.
     reserve: Arc<AtomicU64>,
     pub(super) tables: SstFileManager,
 }
 
-impl Room {
-    /// For a database in `dir` that is about to be opened.
-    pub(super) fn new(dir: &Path) -> Room {
+impl SpaceLimit {
+    /// Creates the limiter for a database that is about to be opened in `dir`.
+    pub(super) fn new(dir: &Path) -> SpaceLimit {
         let reserve = Arc::new(AtomicU64::new(limits::DISK_MERGE_RESERVE_BYTES));
-        let room = Room { dir: dir.to_owned(), reserve, tables: SstFileManager::new() };
-        if room.little_that_is_free().is_some() {
-            // The tables are not counted yet.
-            room.tables.set_compaction_buffer_size(NO_MERGES);
-            room.tables.set_max_allowed_space_usage(NO_MERGES);
+        let space_limit = SpaceLimit { dir: dir.to_owned(), reserve, tables: SstFileManager::new() };
+        if space_limit.low_free_space().is_some() {
+            // RocksDB has not counted the existing SSTs yet, so block compactions until the first
+            // update.
+            space_limit.tables.set_compaction_buffer_size(NO_COMPACTIONS);
+            space_limit.tables.set_max_allowed_space_usage(NO_COMPACTIONS);
         }
-        room
+        space_limit
     }
 
-    /// Another reserve than the usual one.
+    /// Overrides the disk space reserve.
     #[cfg(test)]
-    pub(super) fn leave(&self, bytes: u64) {
+    pub(super) fn set_reserve(&self, bytes: u64) {
         self.reserve.store(bytes, Ordering::Relaxed);
-        self.look();
+        self.update();
     }
 
-    /// To be called when the database is open, when its tables change, and while the disk has little room.
-    pub(super) fn look(&self) {
-        let most = self
-            .little_that_is_free()
+    /// Recomputes the limit. Must be called after the database is opened, whenever its SSTs change,
+    /// and periodically while the disk is nearly full.
+    pub(super) fn update(&self) {
+        let limit = self
+            .low_free_space()
             .map_or(0, |available| self.tables.get_total_size() + available + SLACK);
-        self.tables.set_max_allowed_space_usage(most);
+        self.tables.set_max_allowed_space_usage(limit);
         let reserve = self.reserve.load(Ordering::Relaxed);
         self.tables.set_compaction_buffer_size(reserve + SLACK);
     }
 
-    /// How much of the disk is free, unless it is enough for everybody.
-    fn little_that_is_free(&self) -> Option<u64> {
+    /// Returns the free disk space if it is low enough to require a limit.
+    fn low_free_space(&self) -> Option<u64> {
         let (capacity, available) = disk_space(&self.dir);
-        let enough = self.reserve.load(Ordering::Relaxed) + FREE_ENOUGH;
+        let enough = self.reserve.load(Ordering::Relaxed) + AMPLE_FREE_BYTES;
         (0 < capacity && available < enough).then_some(available)
     }
 }

@@ -1,7 +1,8 @@
-//! How large a range is and where its middle lies.
+//! Estimates the size and the middle key of a range in a RocksDB database.
 //!
-//! RocksDB estimates the bytes of any range from the indexes of its tables and samples of its memtables. The middle
-//! is found by bisecting the keys with that: some sixty estimates, no data read.
+//! RocksDB can estimate the size of any range from its SST indexes and memtable samples. The middle
+//! key is found by bisecting the key space with those estimates. This takes about sixty estimates
+//! and does not scan the data.
 
 use ::rust_rocksdb::{Range, SizeApproximationFlags};
 use types::{Bytes, KeyRange};
@@ -12,29 +13,30 @@ use crate::{
     middle::{EXACT_BYTES, every_pair, middle_of, settle},
 };
 
-/// Estimates that a bisection may take. Every one halves eight bytes of key.
+/// The maximum number of bisection steps. Each step halves an interval that is defined by eight key
+/// bytes.
 const STEPS_MAX: usize = 128;
 
-/// About how many bytes the keys and values of `range` take.
+/// Returns the approximate size of the keys and values in `range`.
 pub(super) fn bytes(core: &Core, family: Family, range: &KeyRange) -> Result<u64> {
     if range.is_empty() {
         return Ok(0);
     }
-    let behind_all = [0xff; KEY_BYTES_MAX + 1];
-    let end = if range.end.is_empty() { &behind_all[..] } else { &range.end[..] };
-    let what = SizeApproximationFlags::INCLUDE_MEMTABLE | SizeApproximationFlags::INCLUDE_FILES;
+    let past_last_key = [0xff; KEY_BYTES_MAX + 1];
+    let end = if range.end.is_empty() { &past_last_key[..] } else { &range.end[..] };
+    let flags = SizeApproximationFlags::INCLUDE_MEMTABLE | SizeApproximationFlags::INCLUDE_FILES;
     let found = core
         .database
         .get_approximate_sizes_cf_with_flags(
             core.family(family),
-            what,
+            flags,
             &[Range::new(&range.start, end)],
         )
-        .map_err(|error| core.fail("estimate of a size", error))?;
+        .map_err(|error| core.fail("size estimation", error))?;
     Ok(found[0])
 }
 
-/// A key that halves `range`, roughly.
+/// Returns a key that splits `range` roughly in half by size.
 pub(super) fn middle_key(view: &View, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
     let core = &view.0.core;
     let mut iter = RocksIter::new(view, family, range);
@@ -57,8 +59,8 @@ pub(super) fn middle_key(view: &View, family: Family, range: &KeyRange) -> Resul
     settle(&mut iter, &high)
 }
 
-/// A byte string about half way between two, by the eight bytes behind what they have in common; `None` if those
-/// are neighbours.
+/// Returns a key about halfway between `low` and `high`, based on the eight bytes that follow their
+/// common prefix. Returns `None` if no value lies strictly between those bytes.
 fn between(low: &[u8], high: &[u8]) -> Option<Vec<u8>> {
     let common = low.iter().zip(high).take_while(|(a, b)| a == b).count();
     let number = |key: &[u8]| {
@@ -78,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_half_way_lies_between() {
+    fn midpoint_is_strictly_between_bounds() {
         for (low, high) in [
             ("a", "c"),
             ("key-0001", "key-0009"),
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn bisection_ends() {
+    fn bisection_terminates() {
         let (mut low, high) = (b"a".to_vec(), b"zzzz".to_vec());
         let steps = std::iter::from_fn(|| {
             low = between(&low, &high)?;

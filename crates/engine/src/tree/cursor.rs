@@ -1,10 +1,10 @@
-//! A place in a range of a tree that never changes, and the ways to move it.
+//! A bidirectional cursor over a key range of an immutable tree.
 
 use types::{Bytes, KeyRange};
 
 use super::{Entry, Position, Tree, Value};
 
-/// Where it is, if it is anywhere. Seeks outside of the range stop at its bounds.
+/// A cursor over a key range of a tree. Seek keys outside the range are clamped to its bounds.
 #[derive(Debug)]
 pub(crate) struct Cursor<V> {
     tree: Tree<V>,
@@ -13,12 +13,12 @@ pub(crate) struct Cursor<V> {
 }
 
 impl<V: Value> Cursor<V> {
-    /// A cursor in front of the first entry of `range`.
+    /// Creates a cursor over `range`. It is invalid until the first seek.
     pub(crate) fn new(tree: &Tree<V>, range: &KeyRange) -> Cursor<V> {
         Cursor { tree: tree.clone(), range: range.clone(), at: None }
     }
 
-    /// The current entry.
+    /// Returns the current entry, or `None` if the cursor is invalid.
     pub(crate) fn entry(&self) -> Option<&Entry<V>> {
         self.at.as_ref().map(|at| &**at.entry())
     }
@@ -50,17 +50,18 @@ impl<V: Value> Cursor<V> {
         });
     }
 
-    /// Moves to the next entry. Stays off the tree if it is there.
+    /// Moves to the next entry. An invalid cursor stays invalid.
     pub(crate) fn next(&mut self) {
         self.put(self.at.as_ref().and_then(|at| at.next(&self.tree)));
     }
 
-    /// Moves to the entry before. Stays off the tree if it is there.
+    /// Moves to the previous entry. An invalid cursor stays invalid.
     pub(crate) fn prev(&mut self) {
         self.put(self.at.as_ref().and_then(|at| at.prev(&self.tree)));
     }
 
-    /// The key so many entries further on, as `step` goes; the last one if there are fewer. May lie outside of the range.
+    /// Returns the last key among the next `entries` entries in the direction of `step`, counting
+    /// the current entry as the first. The key may be outside the cursor's range.
     pub(crate) fn ahead(
         &self,
         entries: usize,
@@ -70,7 +71,7 @@ impl<V: Value> Cursor<V> {
         steps.take(entries).last().map(|at| at.entry().key.clone())
     }
 
-    /// Leaves the tree.
+    /// Invalidates the cursor.
     pub(crate) fn leave(&mut self) {
         self.at = None;
     }

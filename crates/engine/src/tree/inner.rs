@@ -1,4 +1,4 @@
-//! A node above others: its children, and what parts their keys.
+//! Inner nodes of the B+ tree, which hold child pointers and separator keys.
 
 use std::sync::Arc;
 
@@ -6,32 +6,33 @@ use types::Bytes;
 
 use super::{Node, sorted::Sorted};
 
-/// Children in the order of their keys.
+/// An inner node. Its children are in key order.
 #[derive(Clone, Debug)]
 pub(crate) struct Inner<V> {
-    /// Bound `i` is above all keys of child `i`, and not above those of child `i + 1`. Copies share them: they change only when
-    /// children come and go.
+    /// The separator keys. Separator `i` is greater than all keys of child `i`, and less than or
+    /// equal to all keys of child `i + 1`. Copies of the node share them, because they only change
+    /// when a child is added or removed.
     bounds: Arc<Sorted<Bytes>>,
     children: Vec<Child<V>>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Child<V> {
-    /// Bytes of keys and values below.
+    /// The total size of the keys and values in the subtree.
     pub(super) bytes: u64,
     pub(super) node: Arc<Node<V>>,
 }
 
-/// A node that was cut off another one, to the left of it.
+/// The right-hand node of a split or merge.
 #[derive(Debug)]
 pub(super) struct Right<V> {
-    /// What parts the two.
+    /// The separator key between this node and its left sibling.
     pub(super) bound: Bytes,
     pub(super) child: Child<V>,
 }
 
 impl<V: Clone> Inner<V> {
-    /// A node of two.
+    /// Creates a node with two children.
     pub(super) fn new(left: Child<V>, right: Right<V>) -> Inner<V> {
         let mut bounds = Sorted::default();
         bounds.insert(0, right.bound);
@@ -47,12 +48,12 @@ impl<V: Clone> Inner<V> {
         self.bounds.items()
     }
 
-    /// To change what is below one.
+    /// Returns a mutable reference to child `at`.
     pub(super) fn child_mut(&mut self, at: usize) -> &mut Child<V> {
         &mut self.children[at]
     }
 
-    /// The child that `key` belongs to.
+    /// Returns the index of the child whose key range contains `key`.
     pub(super) fn route(&self, key: &[u8]) -> usize {
         match self.bounds.find(key) {
             Ok(bound) => bound + 1,
@@ -60,13 +61,13 @@ impl<V: Clone> Inner<V> {
         }
     }
 
-    /// Takes in what was cut off child `at`.
+    /// Inserts the node that was split off child `at` as its right sibling.
     pub(super) fn insert(&mut self, at: usize, right: Right<V>) {
         Arc::make_mut(&mut self.bounds).insert(at, right.bound);
         self.children.insert(at + 1, right.child);
     }
 
-    /// Removes a child whose keys are all gone.
+    /// Removes child `at`, which must be empty.
     pub(super) fn remove(&mut self, at: usize) {
         self.children.remove(at);
         if !self.bounds.items().is_empty() {
@@ -74,13 +75,13 @@ impl<V: Clone> Inner<V> {
         }
     }
 
-    /// Removes the child behind `at`, whose keys go to that one.
+    /// Removes and returns the right sibling of child `at`, so that the two can be merged.
     pub(super) fn remove_right(&mut self, at: usize) -> Right<V> {
         let bound = Arc::make_mut(&mut self.bounds).remove(at);
         Right { bound, child: self.children.remove(at + 1) }
     }
 
-    /// Cuts off the right half: what parts the two, and the half.
+    /// Splits the node in half. Returns the separator key and the right half.
     pub(super) fn split(&mut self) -> (Bytes, Inner<V>) {
         let middle = self.children.len() / 2;
         let bounds = Arc::make_mut(&mut self.bounds);
@@ -89,7 +90,8 @@ impl<V: Clone> Inner<V> {
         (bound, Inner { bounds: Arc::new(right), children: self.children.split_off(middle) })
     }
 
-    /// Takes over the children of the next node; `bound` parts the two.
+    /// Appends the children of the right sibling. `bound` is the separator key between the two
+    /// nodes.
     pub(super) fn append(&mut self, bound: Bytes, right: &Inner<V>) {
         let bounds = Arc::make_mut(&mut self.bounds);
         bounds.extend(&[bound]);

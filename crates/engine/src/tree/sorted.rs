@@ -1,7 +1,8 @@
-//! Things in the order of their keys, found by a few bytes of these keys that lie side by side.
+//! A sorted list that speeds up searches with a contiguous array of key hints.
 //!
-//! Keys are each somewhere else in memory, and looking at one costs more than comparing it. Neighbours mostly begin alike,
-//! so the list keeps of each key the eight bytes behind what all have in common. Only where these agree are keys looked at.
+//! Each key is a separate allocation, and loading it costs more than comparing it. Neighbouring
+//! keys usually share a prefix, so the list stores the eight bytes that follow the common prefix of
+//! each key as a hint. A search compares full keys only when their hints are equal.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -9,9 +10,9 @@ use types::Bytes;
 
 use super::Entry;
 
-/// What has a place in a list.
+/// An item that can be stored in a [`Sorted`] list.
 pub(crate) trait Keyed: Clone {
-    /// Its key; no two in a list have the same.
+    /// Returns the item's key, which must be unique within a list.
     fn key(&self) -> &[u8];
 }
 
@@ -21,19 +22,20 @@ impl Keyed for Bytes {
     }
 }
 
-/// Shared, so that copying a list touches no byte string.
+/// Entries are reference-counted so that copying a list does not clone keys or values.
 impl<V> Keyed for Arc<Entry<V>> {
     fn key(&self) -> &[u8] {
         &self.key
     }
 }
 
-/// The list.
+/// A list of items sorted by key.
 #[derive(Clone, Debug)]
 pub(crate) struct Sorted<T> {
-    /// All keys agree in this many bytes, and perhaps in more.
+    /// The length of a prefix that all keys share. It need not be the longest such prefix.
     common: usize,
-    /// What follows in each key, as a number: greater keys have no smaller ones.
+    /// The eight bytes after the common prefix of each key, as a big-endian integer. The hints are
+    /// non-decreasing.
     hints: Vec<u64>,
     items: Vec<T>,
 }
@@ -49,17 +51,18 @@ impl<T: Keyed> Sorted<T> {
         &self.items
     }
 
-    /// To change one without its key.
+    /// Returns a mutable reference to an item. The caller must not change its key.
     pub(super) fn item_mut(&mut self, at: usize) -> &mut T {
         &mut self.items[at]
     }
 
-    /// Where `key` is, or belongs.
+    /// Searches for `key`. Like `binary_search`, returns `Ok` with its index or `Err` with the
+    /// insertion point.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let hint = hint(key, self.common);
         let from = self.hints.partition_point(|other| *other < hint);
         let Some(first) = self.items.first() else { return Err(0) };
-        // Mostly it is this one, and no other key has to be looked at.
+        // Fast path: the first item with a matching hint is usually the right one.
         if self.hints.get(from) == Some(&hint) && self.items[from].key() == key {
             return Ok(from);
         }
@@ -74,7 +77,7 @@ impl<T: Keyed> Sorted<T> {
         found.map(|at| from + at).map_err(|at| from + at)
     }
 
-    /// Puts an item where [`find`](Sorted::find) says that it belongs.
+    /// Inserts an item at the insertion point returned by [`find`](Sorted::find).
     pub(super) fn insert(&mut self, at: usize, item: T) {
         let first = self.items.first().map(|first| &first.key()[..self.common]);
         let hint = first
@@ -87,13 +90,13 @@ impl<T: Keyed> Sorted<T> {
         }
     }
 
-    /// Removes the item at a place.
+    /// Removes and returns the item at index `at`.
     pub(super) fn remove(&mut self, at: usize) -> T {
         self.hints.remove(at);
         self.items.remove(at)
     }
 
-    /// Cuts off everything from a place on.
+    /// Splits the list and returns the items from index `at` onward.
     pub(super) fn split_off(&mut self, at: usize) -> Sorted<T> {
         let mut right = Sorted { items: self.items.split_off(at), ..Sorted::default() };
         self.take_hints();
@@ -101,13 +104,13 @@ impl<T: Keyed> Sorted<T> {
         right
     }
 
-    /// Takes over what comes behind its own.
+    /// Appends items whose keys are greater than all keys in the list.
     pub(super) fn extend(&mut self, right: &[T]) {
         self.items.extend_from_slice(right);
         self.take_hints();
     }
 
-    /// Looks at all keys.
+    /// Recomputes the common prefix and all hints.
     fn take_hints(&mut self) {
         let [first, .., last] = &self.items[..] else {
             self.common = self.items.first().map_or(0, |only| only.key().len());
@@ -121,7 +124,8 @@ impl<T: Keyed> Sorted<T> {
     }
 }
 
-/// The eight bytes of `key` behind the first `common`, filled up with zeros.
+/// Returns the eight bytes of `key` that follow the first `common` bytes, zero-padded, as a
+/// big-endian integer.
 fn hint(key: &[u8], common: usize) -> u64 {
     let rest = key.get(common..).unwrap_or_default();
     match rest.first_chunk() {
@@ -140,7 +144,7 @@ mod tests {
 
     use super::*;
 
-    /// Keys that begin alike, hold zeros, and are beginnings of each other.
+    /// Generates keys that share prefixes, contain zero bytes and may be prefixes of each other.
     fn key(rng: &mut Rng) -> Bytes {
         let common = [&b""[..], b"common-", b"common-bytes"][rng.range(0..3) as usize];
         let rest = (0..rng.range(0..12)).map(|_| [0, 1, 255][rng.range(0..3) as usize]);

@@ -1,8 +1,9 @@
-//! The engine below the buffer, and which short-lived keys it has.
+//! A snapshot of the write buffer's backing engine, with an in-memory index of its lock keys.
 //!
-//! Whoever reads a key asks for its lock first, and there mostly is none: in all of the engine there are as many as
-//! transactions were under way when the last layer went down. So they are kept at hand, and nobody searches memtables and
-//! tables for the others. After a transaction with very many keys they are not, until everything becomes tables again.
+//! Every transactional read checks for a lock first, and usually finds none. The backing engine
+//! only holds the locks of transactions that were in flight at the last drain. Keeping those keys
+//! in memory avoids searching the memtables and SSTs for all other keys. A very large transaction
+//! disables the index until the next flush.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -17,15 +18,15 @@ use crate::{
     tree::{Cursor, Entry, Tree},
 };
 
-/// More keys are not kept at hand.
+/// The maximum number of lock keys to index.
 const KEYS_MAX: usize = 1024;
 
-/// The keys of [`SHORTLIVED`] that an engine has, sorted; `None`: there are many.
+/// The sorted [`LOCK_CF`] keys in the backing engine, or `None` if there are too many to index.
 #[derive(Clone, Debug)]
 pub(super) struct Shortlived(Option<Arc<[Bytes]>>);
 
 impl Shortlived {
-    /// Those in `snapshot`.
+    /// Builds the index by scanning `snapshot`.
     fn find(snapshot: &dyn Snapshot) -> Result<Shortlived> {
         let mut iter = snapshot.iter(SHORTLIVED, &KeyRange::all())?;
         let mut keys = Vec::new();
@@ -40,7 +41,7 @@ impl Shortlived {
         Ok(Shortlived(Some(keys.into())))
     }
 
-    /// Those that are there when `changes` has gone down.
+    /// Returns the index as it will be after `changes` has been drained to the backing engine.
     pub(super) fn after(&self, changes: &Tree<Change>) -> Shortlived {
         let Some(keys) = &self.0 else { return Shortlived(None) };
         let mut keys: BTreeSet<Bytes> = keys.iter().cloned().collect();
@@ -64,7 +65,7 @@ impl Shortlived {
     }
 }
 
-/// A snapshot of the engine.
+/// A snapshot of the backing engine that uses the lock key index to speed up lock lookups.
 #[derive(Debug)]
 pub(super) struct Below {
     snapshot: Arc<dyn Snapshot>,
@@ -72,12 +73,12 @@ pub(super) struct Below {
 }
 
 impl Below {
-    /// A snapshot that has `shortlived`.
+    /// Wraps `snapshot`, whose lock keys are `lock_keys`.
     pub(super) fn new(snapshot: Arc<dyn Snapshot>, shortlived: Shortlived) -> Arc<Below> {
         Arc::new(Below { snapshot, shortlived })
     }
 
-    /// What `engine` has now.
+    /// Takes a snapshot of `engine` and indexes its lock keys.
     pub(super) fn of(engine: &dyn Engine) -> Result<Arc<Below>> {
         let snapshot = engine.snapshot()?;
         let shortlived = Shortlived::find(&*snapshot)?;
@@ -88,7 +89,8 @@ impl Below {
         self.shortlived.clone()
     }
 
-    /// A cursor that goes over the keys at hand, and not over all that were removed in the engine.
+    /// Returns an iterator over the indexed lock keys, which avoids skipping lock tombstones in the
+    /// engine. Returns `None` for other column families or if the index is disabled.
     fn known(&self, family: Family, range: &KeyRange) -> Option<Box<dyn Iter>> {
         let keys = self.shortlived.0.as_ref().filter(|_| family == SHORTLIVED)?;
         Some(Box::new(KnownIter::new(Arc::clone(&self.snapshot), Arc::clone(keys), range)))
@@ -136,7 +138,8 @@ mod tests {
         let engine = MemoryEngine::new();
         let mut known = Below::of(&engine).unwrap().shortlived();
         assert!(!known.may_have(&key(0)));
-        // Each round puts some and removes those of the round before; the third puts too many.
+        // Each round adds locks and deletes those of the previous round. The third round exceeds
+        // the limit.
         for (round, count) in [1, 500, KEYS_MAX + 1].into_iter().enumerate() {
             let mut changes = Tree::default();
             for i in 0..count {
@@ -151,7 +154,7 @@ mod tests {
             assert!(known.may_have(&key(round)));
             assert_eq!(known.may_have(&key(round + 1)), !is_known);
         }
-        assert!(known.after(&Tree::default()).may_have(&key(0)), "nobody has looked");
+        assert!(known.after(&Tree::default()).may_have(&key(0)), "the index must stay disabled until it is rebuilt");
         let mut batch = WriteBatch::new();
         batch.put(SHORTLIVED, key(7), "lock");
         engine.write(batch).unwrap();

@@ -1,8 +1,9 @@
-//! What a write leaves of a key in a layer.
+//! The net change to a key within one layer of the write buffer.
 //!
-//! Locks come and go: most are removed before their layer goes down. Of those nothing should be left, or the engine below
-//! would be told of the removal of millions of keys that it has never seen, and whoever looks for locks would pass them all.
-//! So a lock that is not below says so ([`Change::New`]), and its removal takes it away.
+//! Most locks are deleted before their layer is drained, and should leave no trace. Otherwise the
+//! backing engine would receive millions of tombstones for keys it never stored, and every lock
+//! scan would have to skip them. A lock that does not exist beneath the layer is therefore marked
+//! [`Change::New`], and deleting it removes its entry entirely.
 
 use types::Bytes;
 
@@ -11,19 +12,19 @@ use crate::{
     tree::{Tree, Value},
 };
 
-/// What was done to a key since what lies below.
+/// The change to a key relative to the layer's base snapshot.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
-    /// It was put, and there is none below.
+    /// The key was written and is known not to exist in the base.
     New(Bytes),
-    /// It was put.
+    /// The key was written and may exist in the base.
     Put(Bytes),
-    /// It was removed.
+    /// The key was deleted.
     Removed,
 }
 
 impl Change {
-    /// What the key has now.
+    /// Returns the key's new value, or `None` if it was deleted.
     pub(super) fn value(&self) -> Option<&Bytes> {
         match self {
             Change::New(value) | Change::Put(value) => Some(value),
@@ -38,10 +39,11 @@ impl Value for Change {
     }
 }
 
-/// The family whose keys mostly go before their layer does.
+/// The lock column family. Most of its keys are deleted before their layer is drained.
 pub(super) const SHORTLIVED: Family = Family::Lock;
 
-/// Sets `key`, which is of [`SHORTLIVED`], to `value`, or removes it. `is_below` says whether the layers below may have it.
+/// Sets the [`LOCK_CF`] key `key` to `value`, or deletes it if `value` is `None`. `in_base` must be
+/// true if the key may exist beneath this layer.
 pub(super) fn write_shortlived(
     changes: &mut Tree<Change>,
     key: &Bytes,

@@ -1,4 +1,4 @@
-//! A cursor over keys that are known already: only their values are looked up.
+//! An iterator over the indexed lock keys. It fetches their values with point reads.
 
 use std::{ops::Range, sync::Arc};
 
@@ -9,15 +9,15 @@ use crate::{Iter, Result, Snapshot};
 
 pub(super) struct KnownIter {
     snapshot: Arc<dyn Snapshot>,
-    /// Sorted.
+    /// The indexed lock keys, sorted.
     keys: Arc<[Bytes]>,
-    /// The places of those in the range.
+    /// The indexes of the keys that are within the iterator's range.
     inside: Range<usize>,
     current: Option<(usize, Bytes)>,
 }
 
 impl KnownIter {
-    /// A cursor over those of `keys` that lie in `range`.
+    /// Creates an iterator over the `keys` that are in `range`.
     pub(super) fn new(
         snapshot: Arc<dyn Snapshot>,
         keys: Arc<[Bytes]>,
@@ -31,13 +31,13 @@ impl KnownIter {
         KnownIter { snapshot, keys, inside: start..end.max(start), current: None }
     }
 
-    /// Moves to the first key from `place` on that is there.
+    /// Moves to the first existing key at or after `index`.
     fn forward(&mut self, place: usize) -> Result<bool> {
         let mut places = place.max(self.inside.start)..self.inside.end;
         self.find(&mut places)
     }
 
-    /// Moves to the last key before `place` that is there.
+    /// Moves to the last existing key before `index`.
     fn backward(&mut self, place: usize) -> Result<bool> {
         let mut places = (self.inside.start..place.min(self.inside.end)).rev();
         self.find(&mut places)
@@ -55,7 +55,7 @@ impl KnownIter {
     }
 
     fn current(&self) -> &(usize, Bytes) {
-        self.current.as_ref().expect("the cursor is valid")
+        self.current.as_ref().expect("iterator must be valid")
     }
 }
 

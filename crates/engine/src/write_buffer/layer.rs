@@ -1,4 +1,4 @@
-//! Changes in memory over a snapshot, seen as one.
+//! A snapshot that overlays in-memory changes on a base snapshot.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -14,7 +14,7 @@ use crate::{
     tree::{Cursor, Entry, Position},
 };
 
-/// What was put or removed since `below` was taken.
+/// A set of puts and deletes on top of the `base` snapshot.
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) changes: Families<Change>,
@@ -44,7 +44,8 @@ impl Snapshot for Layer {
 }
 
 impl Layer {
-    /// The changes over a cursor of what is below. Passes at most `removed_max` removed keys at once.
+    /// Returns an iterator that merges the changes with the base. It skips at most `tombstones_max`
+    /// buffered deletes in one move.
     fn over(
         &self,
         open: Open,
@@ -63,19 +64,21 @@ impl Layer {
     }
 }
 
-/// A cursor over both. With a current pair, each part stands on it or on its own next pair in the direction of the last
-/// move; the other cursor's pair of the same key is hidden.
+/// A merging iterator over a layer's changes and its base.
+///
+/// While it is valid, each source is positioned at the current key or at its own next key in the
+/// direction of the last move. A change shadows a base pair with the same key.
 struct LayerIter {
     changes: Cursor<Change>,
     below: Window,
     removed_max: usize,
     direction: Direction,
-    /// Changes up to which it looks below the next time.
+    /// The number of changes that the next window of the base will span.
     reach: usize,
     current: Option<Part>,
 }
 
-/// Whose pair is the current one.
+/// The source of the iterator's current pair.
 #[derive(Clone, Copy, Debug)]
 enum Part {
     Changes,
@@ -83,7 +86,7 @@ enum Part {
 }
 
 impl LayerIter {
-    /// Moves each part, then to the first pair from there on in `direction`.
+    /// Repositions both sources, then moves to the first visible pair in `direction`.
     fn seek_with(
         &mut self,
         direction: Direction,
@@ -97,7 +100,7 @@ impl LayerIter {
         self.settle()
     }
 
-    /// Moves to the first pair in `direction`.
+    /// Moves to the first pair of the range in `direction`.
     fn seek_to_start(
         &mut self,
         direction: Direction,
@@ -109,8 +112,9 @@ impl LayerIter {
         })
     }
 
-    /// Goes on below, if that may have something before the next change: as far as some changes reach, twice as many each time.
-    /// Behind the last one it is all that is left.
+    /// Opens the next window of the base, unless the base has already been searched up to the next
+    /// change. Each window spans twice as many changes as the previous one. After the last change,
+    /// the window covers the rest of the range.
     fn look_below(&mut self) -> Result<()> {
         let until = match self.changes.entry() {
             Some(change) if self.below.has_seen(&change.key) => return Ok(()),
@@ -127,7 +131,7 @@ impl LayerIter {
         self.below.look(until.as_deref())
     }
 
-    /// Finds the pair that is first in the direction, passing by what was removed.
+    /// Moves to the first visible pair in the current direction, skipping deleted keys.
     fn settle(&mut self) -> Result<bool> {
         self.current = None;
         let mut removed = 0;
@@ -161,7 +165,7 @@ impl LayerIter {
         }
     }
 
-    /// Leaves the pair of `changes`, and what it hides.
+    /// Advances past the current change and any base pair that it shadows.
     fn pass_change(&mut self) -> Result<()> {
         let below = self.below.pair();
         let hides = |entry: &Entry<_>| below.is_some_and(|below| below.key() == entry.key);
@@ -175,10 +179,11 @@ impl LayerIter {
         Ok(())
     }
 
-    /// Moves off the current pair.
+    /// Moves to the next visible pair in `direction`.
     fn move_on(&mut self, direction: Direction) -> Result<bool> {
         if self.direction != direction {
-            // The parts stand on both sides of the current pair, or on it: all of them go to it, or over it.
+            // On a change of direction, the sources may be on either side of the current key. Seek
+            // both back to it first.
             let key = self.key_bytes();
             match direction {
                 Direction::Forward => self.seek(&key)?,
@@ -194,15 +199,15 @@ impl LayerIter {
     }
 
     fn change(&self) -> &Entry<Change> {
-        self.changes.entry().expect("the cursor is valid")
+        self.changes.entry().expect("iterator must be valid")
     }
 
     fn changed(&self) -> &Bytes {
-        self.change().value.value().expect("what was removed is passed by")
+        self.change().value.value().expect("iterator must not stop on a deleted key")
     }
 
     fn unchanged(&self) -> &dyn Iter {
-        self.below.pair().expect("the cursor is valid")
+        self.below.pair().expect("iterator must be valid")
     }
 }
 
@@ -243,28 +248,28 @@ impl Iter for LayerIter {
     }
 
     fn key(&self) -> &[u8] {
-        match self.current.expect("the cursor is valid") {
+        match self.current.expect("iterator must be valid") {
             Part::Changes => &self.change().key,
             Part::Below => self.unchanged().key(),
         }
     }
 
     fn value(&self) -> &[u8] {
-        match self.current.expect("the cursor is valid") {
+        match self.current.expect("iterator must be valid") {
             Part::Changes => self.changed(),
             Part::Below => self.unchanged().value(),
         }
     }
 
     fn key_bytes(&self) -> Bytes {
-        match self.current.expect("the cursor is valid") {
+        match self.current.expect("iterator must be valid") {
             Part::Changes => self.change().key.clone(),
             Part::Below => self.unchanged().key_bytes(),
         }
     }
 
     fn value_bytes(&self) -> Bytes {
-        match self.current.expect("the cursor is valid") {
+        match self.current.expect("iterator must be valid") {
             Part::Changes => self.changed().clone(),
             Part::Below => self.unchanged().value_bytes(),
         }
@@ -278,7 +283,7 @@ mod tests {
     use super::*;
     use crate::{Engine, MemoryEngine, WriteBatch};
 
-    /// Remembers which ranges somebody has asked it for.
+    /// A snapshot wrapper that records the range of every iterator opened on it.
     #[derive(Debug)]
     struct Asked {
         snapshot: Arc<dyn Snapshot>,

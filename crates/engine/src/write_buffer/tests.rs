@@ -1,4 +1,4 @@
-//! The buffer in front of an engine in memory, which can crash and fail.
+//! Tests for the write buffer, backed by a memory engine that can simulate crashes and failures.
 
 use std::io::ErrorKind;
 
@@ -15,14 +15,15 @@ fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
 fn put(engine: &dyn Engine, number: u64) -> Result<()> {
     let mut batch = WriteBatch::new();
     for family in Family::ALL {
-        // Some keys are written again and again.
+        // Reuse seven keys, so that most writes are overwrites.
         batch.put(family, (number % 7).to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
     }
     batch.put(Family::Meta, "last", number.to_be_bytes().to_vec());
     engine.write(batch)
 }
 
-/// The number of the last batch; panics unless exactly the batches up to it are there.
+/// Returns the number of the last batch. Panics unless the engine holds exactly the batches up to
+/// that number.
 fn last(engine: &dyn Engine) -> u64 {
     let snapshot = engine.snapshot().unwrap();
     let number = |key: &[u8]| {
@@ -32,7 +33,7 @@ fn last(engine: &dyn Engine) -> u64 {
     let last = number(b"last").unwrap_or(0);
     for key in 0..7_u64 {
         let newest = (1..=last).rev().find(|number| number % 7 == key);
-        assert_eq!(number(&key.to_be_bytes()), newest, "of {last}");
+        assert_eq!(number(&key.to_be_bytes()), newest, "state does not match batch {last}");
     }
     last
 }
@@ -69,7 +70,7 @@ fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let disk = MemoryEngine::with_journal();
-        // Some writes go down by themselves.
+        // The smaller limits make the background thread drain some of the writes.
         let engine = buffered(&disk, [1, 5_000, 1 << 20][seed as usize % 3]);
         let mut synced = 0;
         for number in 1..200 {
@@ -81,11 +82,11 @@ fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
             }
             if rng.chance(0.1) {
                 let found = last(&disk.crash(&mut rng));
-                assert!((synced..=number).contains(&found), "{found} of {synced}..={number}");
+                assert!((synced..=number).contains(&found), "recovered batch {found}, expected {synced}..={number}");
             }
         }
         drop(engine);
-        assert_eq!(last(&disk), 199, "the end leaves everything with the engine");
+        assert_eq!(last(&disk), 199, "dropping the buffer must drain all writes");
     }
 }
 
@@ -116,10 +117,11 @@ fn of_locks_that_are_gone_nothing_reaches_the_engine() {
     write(&[("a", true), ("b", true), ("c", true)]);
     write(&[("a", false), ("a", true), ("b", false)]);
     write(&[("a", false)]);
-    assert_eq!(engine.core.writer().newest.changes[Family::Lock].bytes(), 5, "c and its lock");
+    assert_eq!(engine.core.writer().newest.changes[Family::Lock].bytes(), 5, "only key c and its value should be buffered");
     engine.sync().unwrap();
     assert_eq!(locks(&disk), ["c"]);
-    // One that is below stays hidden, however often it comes and goes above.
+    // A lock in the backing engine must end up deleted, however often the buffer deletes and
+    // rewrites it.
     write(&[("c", false), ("d", true)]);
     write(&[("c", true), ("d", false)]);
     write(&[("c", false)]);
@@ -146,7 +148,8 @@ fn a_failure_below_stops_everything() {
     let disk = MemoryEngine::with_journal();
     let engine = buffered(&disk, 1_000);
     disk.fail_next_write(ErrorKind::Other);
-    // Nobody waits for the write that fails: a later one is told, at the latest when there is no more room.
+    // The drain fails in the background. A later write reports the error, at the latest when the
+    // buffer is full.
     let refused = (1..1_000).find_map(|number| put(&engine, number).err());
     assert!(matches!(refused, Some(Error::Poisoned { .. })), "{refused:?}");
     assert!(engine.sync().is_err() && engine.snapshot().is_err());

@@ -1,7 +1,8 @@
-//! A cursor over what lies below the changes, which looks no further than it is told to.
+//! A lazy iterator over a layer's base snapshot, which reads one bounded window at a time.
 //!
-//! An engine's cursor stands on a pair: to find the first one it may have to pass a million removed ones. Whoever has what he
-//! wants from the changes before them must not wait for that. So the range is looked at in parts, one after the other.
+//! To find its first pair, an engine iterator may have to skip a million tombstones. A reader that
+//! is satisfied by buffered changes before that point should not pay for this. The range is
+//! therefore read in consecutive windows, each opened on demand.
 
 use std::sync::Arc;
 
@@ -9,26 +10,28 @@ use types::{Bytes, KeyRange};
 
 use crate::{Family, Iter, Result, Snapshot};
 
-/// Which way a cursor goes.
+/// The direction of iteration.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Direction {
     Forward,
     Backward,
 }
 
-/// How an engine is asked for a cursor: [`Snapshot::iter`] or [`Snapshot::scan`].
+/// A function that opens an iterator on a snapshot, such as [`Snapshot::iter`] or
+/// [`Snapshot::scan`].
 pub(super) type Open = fn(&dyn Snapshot, Family, &KeyRange) -> Result<Box<dyn Iter>>;
 
-/// The cursor.
+/// A windowed iterator over a base snapshot.
 pub(super) struct Window {
     below: Arc<dyn Snapshot>,
     open: Open,
     family: Family,
     range: KeyRange,
     direction: Direction,
-    /// Over the last part that was looked at.
+    /// The iterator over the current window.
     iter: Option<Box<dyn Iter>>,
-    /// What lies behind that, seen in the direction; `None`: nothing.
+    /// The part of the range that follows the current window in the direction of iteration, or
+    /// `None` if nothing remains.
     rest: Option<KeyRange>,
 }
 
@@ -43,9 +46,9 @@ impl Window {
         Window { below, open, family, range, direction, iter: None, rest: None }
     }
 
-    /// Forward from the first key at or after `key`.
+    /// Starts a forward scan at the first key at or after `key`.
     pub(super) fn seek(&mut self, key: &[u8]) -> Result<()> {
-        // To a place nearby the engine's cursor finds by itself.
+        // Reuse the open iterator if the target is ahead of it in the current window.
         if self.direction == Direction::Forward
             && self.has_seen(key)
             && let Some(iter) = &mut self.iter
@@ -59,7 +62,7 @@ impl Window {
         Ok(())
     }
 
-    /// Backward from the last key at or before `key`.
+    /// Starts a reverse scan at the last key at or before `key`.
     pub(super) fn seek_for_prev(&mut self, key: &[u8]) {
         let end = match &self.range.end {
             end if !end.is_empty() && end <= key => end.clone(),
@@ -68,7 +71,7 @@ impl Window {
         self.begin(Direction::Backward, KeyRange { start: self.range.start.clone(), end });
     }
 
-    /// In `direction` from the beginning.
+    /// Starts a scan of the whole range in `direction`.
     pub(super) fn seek_to_first(&mut self, direction: Direction) {
         self.begin(direction, self.range.clone());
     }
@@ -79,7 +82,7 @@ impl Window {
         self.rest = Some(range).filter(|range| !range.is_empty());
     }
 
-    /// Whether `key` was passed, or lies in a part that was looked at.
+    /// Returns true if `key` is in the current window or precedes it in the direction of iteration.
     pub(super) fn has_seen(&self, key: &[u8]) -> bool {
         self.rest.as_ref().is_none_or(|rest| match self.direction {
             Direction::Forward => key < &rest.start[..],
@@ -87,7 +90,8 @@ impl Window {
         })
     }
 
-    /// Looks at the next part: up to `until`, which is in it, or to the end. The part before is over.
+    /// Opens the next window, which extends through `until`, or to the end of the range if `until`
+    /// is `None`. The current window must be exhausted.
     pub(super) fn look(&mut self, until: Option<&[u8]>) -> Result<()> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
         let cut = until.map(|until| match self.direction {
@@ -115,7 +119,7 @@ impl Window {
         Ok(())
     }
 
-    /// Moves on in the part.
+    /// Advances to the next pair in the current window.
     pub(super) fn step(&mut self) -> Result<()> {
         if let Some(iter) = &mut self.iter {
             match self.direction {
@@ -126,13 +130,14 @@ impl Window {
         Ok(())
     }
 
-    /// The current pair. `None`: there is none in what was looked at.
+    /// Returns the iterator positioned at the current pair, or `None` if the current window is
+    /// exhausted.
     pub(super) fn pair(&self) -> Option<&dyn Iter> {
         self.iter.as_deref().filter(|iter| iter.valid())
     }
 }
 
-/// The first key after `key`.
+/// Returns the smallest key greater than `key`.
 fn behind(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }

@@ -1,10 +1,10 @@
-//! The contract suite against every engine of this build.
+//! Runs the contract suite against every engine compiled into this build.
 
 use std::sync::Arc;
 
 use engine::{Engine, MemoryEngine, contract::Subject, engine_contract};
 
-/// The memory engine, whose next handle has what the last one had.
+/// A memory engine as a test subject. Reopening it returns a new handle to the same data.
 struct Memory(MemoryEngine);
 
 impl Subject for Memory {
@@ -17,7 +17,7 @@ engine_contract!(memory, Memory(MemoryEngine::new()));
 engine_contract!(memory_with_row_cache, Memory(MemoryEngine::with_row_cache(64 << 10)));
 engine_contract!(memory_with_journal, Memory(MemoryEngine::with_journal()));
 
-/// An engine in a folder of its own.
+/// An on-disk engine in a temporary directory.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 struct Disk {
     dir: tempfile::TempDir,
@@ -43,7 +43,7 @@ impl Subject for Disk {
 
 #[cfg(feature = "fjall")]
 engine_contract!(fjall, Disk::new(engine::Kind::Fjall, |_| {}));
-// Small everything: tables are written and merged all the time, and reads miss the caches.
+// Tiny memtables and caches force constant flushes, compactions and cache misses.
 #[cfg(feature = "fjall")]
 engine_contract!(
     small_fjall,

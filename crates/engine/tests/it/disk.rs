@@ -1,4 +1,5 @@
-//! What only engines on disk can show: killed processes, torn journals, damaged files, dead threads.
+//! Tests for on-disk engines: process kills, torn WALs, file corruption and background thread
+//! failures.
 
 use std::{
     fs,
@@ -13,29 +14,30 @@ use engine::{
 use runtime::Rng;
 use types::ErrorClass;
 
-/// A temporary folder and how to open an engine in it.
-fn folder(kind: Kind) -> (tempfile::TempDir, impl Fn(&Path) -> Result<Arc<dyn Engine>>) {
+/// Returns a temporary directory and a function that opens an engine of the given kind.
+fn setup(kind: Kind) -> (tempfile::TempDir, impl Fn(&Path) -> Result<Arc<dyn Engine>>) {
     (tempfile::tempdir().unwrap(), move |dir: &Path| engine::open(kind, dir, &Options::default()))
 }
 
-/// Journal files and where their records end.
-fn journals(dir: &Path, extension: &str) -> Vec<(PathBuf, usize)> {
-    let is_journal = |path: &PathBuf| path.extension().is_some_and(|found| found == extension);
+/// Returns each WAL file in `dir` with the offset at which its records end.
+fn wal_files(dir: &Path, extension: &str) -> Vec<(PathBuf, usize)> {
+    let is_wal = |path: &PathBuf| path.extension().is_some_and(|found| found == extension);
     let end = |path: &Path| disk::content_end(&fs::read(path).unwrap());
-    files(dir).into_iter().filter(is_journal).map(|path| (path.clone(), end(&path))).collect()
+    files(dir).into_iter().filter(is_wal).map(|path| (path.clone(), end(&path))).collect()
 }
 
 fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
     change(&mut bytes);
     if path.extension().is_some_and(|name| name == "jnl") {
-        // fjall reserves 64 MiB; the zeros behind its records need not be written again.
+        // fjall preallocates 64 MiB, so avoid writing back the trailing zeros.
         bytes.truncate(disk::content_end(&bytes));
     }
     fs::write(path, bytes).unwrap();
 }
 
-/// An engine with `count` numbered batches in `dir`, whose folder is copied while it runs.
+/// Writes `count` numbered batches, then simulates a process kill by copying the running engine's
+/// directory. Returns the path of the copy.
 fn killed_after(count: u32, flush: bool, dir: &Path, open: &disk::Open) -> PathBuf {
     let (live, copy) = (dir.join("live"), dir.join("copy"));
     let engine = open(&live).unwrap();
@@ -48,54 +50,55 @@ fn killed_after(count: u32, flush: bool, dir: &Path, open: &disk::Open) -> PathB
 }
 
 macro_rules! disk_tests {
-    ($module:ident, $kind:expr, $journal:literal, $table:expr) => {
+    ($module:ident, $kind:expr, $wal:literal, $table:expr) => {
         mod $module {
             use super::*;
 
             #[test]
-            fn a_killed_process_loses_nothing() {
-                let (dir, open) = folder($kind);
-                disk::a_killed_process_loses_nothing(dir.path(), &open);
+            fn process_kill_loses_no_writes() {
+                let (dir, open) = setup($kind);
+                disk::process_kill_loses_no_writes(dir.path(), &open);
             }
 
             #[test]
-            fn a_folder_opens_once() {
-                let (dir, open) = folder($kind);
-                disk::a_folder_opens_once(dir.path(), &open);
+            fn directory_cannot_be_opened_twice() {
+                let (dir, open) = setup($kind);
+                disk::directory_cannot_be_opened_twice(dir.path(), &open);
             }
 
             #[test]
-            fn a_torn_tail_is_dropped() {
-                let (dir, open) = folder($kind);
+            fn torn_wal_tail_is_dropped() {
+                let (dir, open) = setup($kind);
                 let engine = open(&dir.path().join("live")).unwrap();
                 let mut ends = Vec::new();
                 for number in 0..20 {
                     write_numbered(&*engine, number).unwrap();
-                    ends.push(journals(&dir.path().join("live"), $journal).last().unwrap().1);
+                    ends.push(wal_files(&dir.path().join("live"), $wal).last().unwrap().1);
                 }
                 for cut in [1, 10, 200, 1300, 3000] {
                     let copy = dir.path().join(format!("cut-{cut}"));
                     copy_dir(&dir.path().join("live"), &copy).unwrap();
-                    let (journal, end) = journals(&copy, $journal).pop().unwrap();
-                    change(&journal, |bytes| bytes.truncate(end - cut));
-                    let whole = ends.iter().filter(|at| **at <= end - cut).count() as u32;
+                    let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
+                    change(&wal, |bytes| bytes.truncate(end - cut));
+                    let complete = ends.iter().filter(|at| **at <= end - cut).count() as u32;
                     for round in 0..2 {
                         let found =
                             open(&copy).unwrap_or_else(|error| panic!("cut {cut}: {error}"));
-                        assert_eq!(count_numbered(&*found).unwrap(), whole + round, "cut {cut}");
-                        write_numbered(&*found, whole + round).unwrap();
+                        assert_eq!(count_numbered(&*found).unwrap(), complete + round, "cut {cut}");
+                        write_numbered(&*found, complete + round).unwrap();
                     }
                 }
             }
 
             #[test]
-            fn a_flipped_bit_in_the_journal_is_refused() {
+            fn bit_flip_in_wal_is_rejected() {
                 for place in [0.3, 0.5, 0.8] {
-                    let (dir, open) = folder($kind);
+                    let (dir, open) = setup($kind);
                     let copy = killed_after(100, false, dir.path(), &open);
-                    let (journal, end) = journals(&copy, $journal).pop().unwrap();
-                    // In a value, wherever the records begin: values are runs of one byte.
-                    change(&journal, |bytes| {
+                    let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
+                    // Flip a bit inside a value, whatever the record layout. Values are runs of one
+                    // repeated byte.
+                    change(&wal, |bytes| {
                         let from = (end as f64 * place) as usize;
                         let at = (from..end)
                             .find(|&i| bytes[i - 40..i + 40].iter().all(|b| *b == bytes[i]))
@@ -109,37 +112,38 @@ macro_rules! disk_tests {
                 }
             }
 
-            /// A page that never got to the disk, and others behind it that did. What is left is a prefix. The store
-            /// sees it if its applied index is too old.
+            /// Simulates a WAL page that never reached the disk although later pages did. Recovery
+            /// must yield a prefix of the batches. A store detects such a loss from its stale
+            /// applied index.
             #[test]
-            fn a_hole_in_the_journal_leaves_a_prefix() {
-                let (dir, open) = folder($kind);
+            fn hole_in_wal_leaves_a_prefix() {
+                let (dir, open) = setup($kind);
                 let copy = killed_after(100, false, dir.path(), &open);
-                let (journal, end) = journals(&copy, $journal).pop().unwrap();
-                change(&journal, |bytes| bytes[end / 2 / 4096 * 4096..][..4096].fill(0));
+                let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
+                change(&wal, |bytes| bytes[end / 2 / 4096 * 4096..][..4096].fill(0));
                 for round in 0..2 {
                     let engine = open(&copy).unwrap();
                     let count = count_numbered(&*engine).unwrap();
-                    assert!((20..60).contains(&count), "{count} batches after {round} writes");
+                    assert!((20..60).contains(&count), "recovered {count} batches in round {round}");
                     write_numbered(&*engine, count).unwrap();
                 }
             }
 
-            /// Every single flipped bit in tables and their manifests: an error, at once or when it is read, or
-            /// no difference. Never another answer, never fewer.
+            /// Flips random bits in SSTs and manifests. Each flip must either be harmless or cause
+            /// an error on open or on read. It must never cause wrong or missing data.
             #[test]
-            fn damaged_tables_never_answer_wrongly() {
-                let (dir, open) = folder($kind);
+            fn corrupt_ssts_never_return_wrong_data() {
+                let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
                 let mut rng = Rng::new(11);
                 let tables: Vec<_> = files(&copy).into_iter().filter($table).collect();
                 assert!(4 <= tables.len(), "{tables:?}");
-                let (mut refused, mut harmless) = (0, 0);
+                let (mut detected, mut harmless) = (0, 0);
                 for round in 0..60 {
-                    let damaged = dir.path().join(format!("damaged-{round}"));
-                    copy_dir(&copy, &damaged).unwrap();
+                    let corrupted = dir.path().join(format!("corrupted-{round}"));
+                    copy_dir(&copy, &corrupted).unwrap();
                     let table =
-                        damaged.join(tables[round % tables.len()].strip_prefix(&copy).unwrap());
+                        corrupted.join(tables[round % tables.len()].strip_prefix(&copy).unwrap());
                     let mut place = String::new();
                     change(&table, |bytes| {
                         if !bytes.is_empty() {
@@ -148,27 +152,27 @@ macro_rules! disk_tests {
                             place = format!("bit {bit} of {}", table.display());
                         }
                     });
-                    match open(&damaged)
+                    match open(&corrupted)
                         .and_then(|engine| count_numbered(&*engine).map(|count| (engine, count)))
                     {
                         Ok((_, count)) => {
-                            assert_eq!(count, 60, "{place}: data are missing without a word");
+                            assert_eq!(count, 60, "{place}: data was silently lost");
                             harmless += 1;
                         }
                         Err(error) => {
                             assert_eq!(error.class(), ErrorClass::Fatal, "{place}: {error}");
-                            refused += 1;
+                            detected += 1;
                         }
                     }
-                    fs::remove_dir_all(&damaged).unwrap();
+                    fs::remove_dir_all(&corrupted).unwrap();
                 }
-                println!("{refused} refused, {harmless} without consequence");
-                assert!(10 < refused, "{refused} refused, {harmless} without consequence");
+                println!("{detected} bit flips detected, {harmless} harmless");
+                assert!(10 < detected, "only {detected} bit flips detected, {harmless} harmless");
             }
 
             #[test]
-            fn a_damaged_block_poisons() {
-                let (dir, open) = folder($kind);
+            fn corrupt_block_poisons_engine() {
+                let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
                 for table in files(&copy).into_iter().filter($table) {
                     change(&table, |bytes| {
@@ -188,10 +192,10 @@ macro_rules! disk_tests {
                 assert!(matches!(old.get(Family::Default, b"k"), Err(Error::Poisoned { .. })));
             }
 
-            /// A flush that can't write its table stops the engine, and nobody waits for ever.
+            /// A flush that cannot write its SST must poison the engine instead of hanging.
             #[test]
-            fn a_failed_flush_poisons() {
-                let (dir, open) = folder($kind);
+            fn failed_flush_poisons_engine() {
+                let (dir, open) = setup($kind);
                 let live = dir.path().join("live");
                 let engine = open(&live).unwrap();
                 write_numbered(&*engine, 0).unwrap();

@@ -1,5 +1,5 @@
-//! The tests of the engines, as one program.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Integration tests for the engines, built as a single binary.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod contract;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]

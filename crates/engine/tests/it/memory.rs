@@ -1,4 +1,5 @@
-//! What the memory engine models: crashes and failures. Seeded; the same seeds give the same runs.
+//! Tests for the memory engine's simulated crashes and injected failures. All tests are seeded and
+//! deterministic.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -47,15 +48,17 @@ fn contents(engine: &MemoryEngine) -> Model {
     out
 }
 
-/// After any number of crashes the engine holds a prefix of what was written since the one before, with everything
-/// that was synced or flushed; every such prefix comes up.
+/// Across repeated crashes, the engine must keep a prefix of the writes since the previous crash,
+/// including all synced or flushed ones. The crashes must cover keeping none, some and all of the
+/// unsynced writes.
 #[test]
 fn a_crash_keeps_a_prefix_with_everything_synced() {
     let mut kept = [0_u32; 3];
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let mut engine = MemoryEngine::with_journal();
-        // The states after each batch since the last sync; the first of them is durable.
+        // The state at the last sync, which is durable, followed by the state after each later
+        // batch.
         let mut states = vec![Model::new()];
         for _ in 0..120 {
             match rng.range(0..12) {
@@ -73,14 +76,14 @@ fn a_crash_keeps_a_prefix_with_everything_synced() {
                     assert_eq!(
                         contents(&engine),
                         before,
-                        "the crashed engine itself stays as it is"
+                        "crash() must not modify the original engine"
                     );
                     let state = contents(&found);
                     let place = states.iter().rposition(|known| *known == state);
                     let place = place
-                        .unwrap_or_else(|| panic!("seed {seed}: no prefix of what was written"));
+                        .unwrap_or_else(|| panic!("seed {seed}: recovered state is not a prefix of the writes"));
                     kept[if place == states.len() - 1 { 2 } else { usize::from(0 < place) }] += 1;
-                    assert_eq!(found.unsynced(), 0, "what is found after a crash is durable");
+                    assert_eq!(found.unsynced(), 0, "recovered data must be durable");
                     (engine, states) = (found, vec![state]);
                 }
                 _ => {
@@ -94,10 +97,10 @@ fn a_crash_keeps_a_prefix_with_everything_synced() {
         }
         assert_eq!(&contents(&engine), states.last().unwrap());
     }
-    assert!(kept.iter().all(|n| 200 < *n), "nothing, a part and everything kept: {kept:?}");
+    assert!(kept.iter().all(|n| 200 < *n), "too few crashes kept none, some or all unsynced writes: {kept:?}");
 }
 
-/// The same calls and the same seed leave the same engine.
+/// The same writes and the same seed must produce the same state after a crash.
 #[test]
 fn crashes_are_reproducible() {
     let run = |seed| {
@@ -128,7 +131,7 @@ fn a_failed_sync_is_final() {
             .collect();
         assert!(
             counts.contains(&1) && counts.contains(&2),
-            "the batch may be lost or not: {counts:?}"
+            "the unsynced batch should survive only some crashes: {counts:?}"
         );
     }
 }
@@ -155,7 +158,7 @@ fn a_damaged_read_is_final() {
     engine.corrupt_next_read();
     assert!(
         matches!(iter.next(), Err(Error::Corrupt { .. })),
-        "an error, not the end of the range"
+        "corruption must be an error, not the end of the range"
     );
     assert!(!iter.valid());
     disk::is_poisoned(&*engine);
