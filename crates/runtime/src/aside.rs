@@ -1,28 +1,31 @@
-//! Long work of tasks that share a thread with short ones.
+//! Moves CPU-heavy async tasks off the threads that serve short requests.
 //!
-//! Who is about to compute for long, because a request is large, waits for its [`turn`]. Whoever polls the task hears of it
-//! ([`polled`]) and takes the task to threads where it holds up only its like.
+//! A task calls [`enter_heavy`] before a long computation, such as handling a large request. The
+//! code that polls the task learns of this through [`poll_on`], and moves the task to the
+//! large-request pool. There it only delays other heavy tasks.
 
 use std::{cell::Cell, future::poll_fn, task::Poll};
 
-/// The thread pool that polls a task.
+/// The thread pool on which a task is being polled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pool {
-    /// Nobody would take it elsewhere: its turn is always now.
+    /// The task is not polled through [`poll_on`] and cannot be moved, so heavy work starts
+    /// immediately.
     #[default]
     Anywhere,
-    /// Beside short work: long work waits until the task is somewhere else.
+    /// The pool that serves short requests. Heavy work waits until the task has been moved.
     Front,
-    /// Among its like.
+    /// The pool dedicated to heavy work.
     Aside,
 }
 
 thread_local! {
-    /// Where this thread polls a task now, and whether that has asked for a turn.
+    /// The pool of the task that this thread is polling, and whether the task has called
+    /// [`enter_heavy`] during this poll.
     static HERE: Cell<(Pool, bool)> = const { Cell::new((Pool::Anywhere, false)) };
 }
 
-/// Waits until the caller may compute for long.
+/// Waits until the current task is on a pool where it may run a long computation.
 pub async fn turn() {
     poll_fn(|cx| {
         let (place, _) = HERE.get();
@@ -30,14 +33,15 @@ pub async fn turn() {
         if place != Pool::Front {
             return Poll::Ready(());
         }
-        // The next poll comes from elsewhere.
+        // Yield, so that the task can be moved and polled again on the large-request pool.
         cx.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
-/// Polls a task at `place`. Returns also whether something in it has asked for a turn.
+/// Runs `poll` with the current pool set to `pool`. Returns its result, and whether the task called
+/// [`enter_heavy`].
 pub fn polled<T>(place: Pool, poll: impl FnOnce() -> T) -> (T, bool) {
     struct Before((Pool, bool));
     impl Drop for Before {
@@ -68,7 +72,7 @@ mod tests {
         assert_eq!(polled(Pool::Front, || ()), ((), false));
         assert_eq!([poll(Pool::Front), poll(Pool::Front)], [(false, true); 2]);
         assert_eq!(poll(Pool::Aside), (true, true));
-        assert!(pin!(turn()).poll(&mut cx).is_ready(), "nobody would take it elsewhere");
+        assert!(pin!(turn()).poll(&mut cx).is_ready(), "an unmanaged task must not wait");
         let panicked = std::panic::catch_unwind(|| polled(Pool::Front, || panic!("a bug")));
         assert!(panicked.is_err() && HERE.get().0 == Pool::Anywhere);
     }

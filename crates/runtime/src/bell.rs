@@ -1,7 +1,8 @@
-//! Wake-ups of a thread that waits for others to put something.
+//! A condition variable whose notifications can be batched.
 //!
-//! A wake-up costs as much as a small request, and whoever is woken by the first of many takes that one alone. A caller
-//! that is about to put more says so with [`together`]: what it puts meanwhile is announced once, when it is through.
+//! Waking a thread costs about as much as a small request. A consumer that is woken by the first of
+//! many items also processes that item alone. A producer that is about to enqueue several items can
+//! wrap the calls in [`batch`], which defers the notifications and sends each once at the end.
 
 use std::{
     cell::RefCell,
@@ -9,22 +10,24 @@ use std::{
     time::Duration,
 };
 
-/// Wakes one thread that waits with the guard of what the bell belongs to. Clones are the same bell.
+/// A condition variable that wakes one waiting thread. Clones share the same condition variable.
 #[derive(Clone, Debug, Default)]
 pub struct Bell(Arc<Condvar>);
 
 thread_local! {
-    /// Bells that this thread rings when it is through; `None`: it rings at once.
+    /// The notifiers to signal when this thread's current [`batch`] ends, or `None` outside a
+    /// batch.
     static HELD: RefCell<Option<Vec<Bell>>> = const { RefCell::new(None) };
 }
 
 impl Bell {
-    /// Waits until the bell rings, for as long as `patience`, or for no reason at all.
+    /// Releases `guard` and waits for a notification, for at most `timeout`. Spurious wakeups are
+    /// possible.
     pub fn wait<'a, T>(&self, guard: MutexGuard<'a, T>, patience: Duration) -> MutexGuard<'a, T> {
         self.0.wait_timeout(guard, patience).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Wakes who waits: now, or at the end of [`together`] if this thread is in it.
+    /// Wakes one waiting thread. Inside [`batch`], the wakeup is deferred until the batch ends.
     pub fn ring(&self) {
         let is_held = HELD.with_borrow_mut(|held| {
             let Some(held) = held else { return false };
@@ -39,8 +42,8 @@ impl Bell {
     }
 }
 
-/// Makes `calls`; the bells that they ring are rung once, at the end, even if they panic. They must not wait for what a
-/// bell of theirs wakes.
+/// Runs `calls` and defers their notifications. Each notifier is signalled once at the end, even if
+/// `calls` panics. `calls` must not wait for a thread that one of these notifications would wake.
 pub fn together<T>(calls: impl FnOnce() -> T) -> T {
     struct Through;
     impl Drop for Through {
@@ -69,11 +72,11 @@ mod tests {
         let held = || HELD.with_borrow(|held| held.as_ref().map(Vec::len));
         let (one, other) = (Bell::default(), Bell::default());
         one.ring();
-        assert_eq!(held(), None, "nobody is about to put more");
+        assert_eq!(held(), None, "a notification outside a batch must not be deferred");
         together(|| {
             one.ring();
             together(|| one.clone().ring());
-            assert_eq!(held(), Some(1), "the inner end is not the end");
+            assert_eq!(held(), Some(1), "a nested batch must not send the notifications");
             other.ring();
             assert_eq!(held(), Some(2));
         });

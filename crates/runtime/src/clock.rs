@@ -1,16 +1,16 @@
-//! Time.
+//! The clock abstraction.
 
 use std::{fmt, time::Duration};
 
-/// A source of time. Shared by shells; cores get its readings as inputs.
+/// A source of time. Shells share a clock and pass its readings to cores as inputs.
 pub trait Clock: fmt::Debug + Send + Sync {
-    /// Time since some fixed moment of this process. Never goes back.
+    /// Returns the time elapsed since an arbitrary fixed point in this process. It never decreases.
     fn monotonic(&self) -> Duration;
 
-    /// Time since 1970-01-01 UTC. May jump in both directions.
+    /// Returns the wall-clock time since the Unix epoch. It may jump forwards or backwards.
     fn wall(&self) -> Duration;
 
-    /// Milliseconds since 1970-01-01 UTC.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
     fn wall_ms(&self) -> u64 {
         u64::try_from(self.wall().as_millis()).unwrap_or(u64::MAX)
     }

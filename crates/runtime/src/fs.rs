@@ -1,8 +1,8 @@
-//! Files, as far as a log, a snapshot and a lock need them.
+//! A minimal file system abstraction for logs, snapshots and lock files.
 //!
-//! What a crash may leave: everything up to the last [`File::sync`] that returned, and any subset of the sectors
-//! written since, each old, new or torn. A created, renamed or removed name survives once [`Fs::sync_dir`] of its
-//! folder has returned; before that, either state may come back.
+//! A crash preserves everything written before the last successful [`File::sync`]. Each sector
+//! written since then may be old, new or torn. A file creation, rename or removal is durable once
+//! [`Fs::sync_dir`] on its directory has returned. Until then, a crash may undo it.
 
 use std::{
     fmt, io,
@@ -12,46 +12,49 @@ use std::{
 
 /// A file system.
 pub trait Fs: fmt::Debug + Send + Sync {
-    /// Creates `dir` and the folders above it that are missing.
+    /// Creates `dir` and any missing parent directories.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
     /// Opens `path` for reading and writing, creating it if it is missing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Whether `path` exists.
+    /// Returns true if `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// The files and folders in `dir`, in the order of their names.
+    /// Returns the paths of the entries in `dir`, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Gives `from` the name `to`, replacing what has it, in one step.
+    /// Atomically renames `from` to `to`, replacing `to` if it exists.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in `dir` durable.
+    /// Fsyncs `dir`, which makes its entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Takes the advisory lock of `path` (created if missing) until the result is dropped or the process ends.
-    /// `Ok(None)`: another process, or another caller in this one, holds it.
+    /// Acquires an advisory lock on `path`, creating the file if it is missing. The lock is held
+    /// until the result is dropped or the process exits. Returns `Ok(None)` if this or another
+    /// process already holds it.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 
-    /// Makes an existing directory accessible only to its owner, if this process may change it.
+    /// Makes an existing directory accessible only to its owner. Does nothing if this process lacks
+    /// permission.
     fn make_private(&self, _dir: &Path) {}
 
-    /// Protects the existing file `path` from [`Fs::remove_unless_pinned`] until the result is dropped or the process ends.
-    /// A pin needs only read access. The default suits a file system that no other process can see.
+    /// Protects the existing file `path` from [`Fs::remove_unless_pinned`] until the result is
+    /// dropped or the process exits. Pinning only needs read access. The default implementation
+    /// does nothing, which suits a file system that no other process can access.
     fn pin(&self, _path: &Path) -> io::Result<FileLock> {
         Ok(FileLock::new(()))
     }
 
-    /// Removes a file unless it is pinned. Returns whether it did.
+    /// Removes a file unless it is pinned. Returns true if the file was removed.
     fn remove_unless_pinned(&self, path: &Path) -> io::Result<bool> {
         self.remove(path).map(|()| true)
     }
 
-    /// Reads a whole file; `None` if it is missing.
+    /// Reads an entire file. Returns `None` if it does not exist.
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         if !self.exists(path)? {
             return Ok(None);
@@ -63,9 +66,10 @@ pub trait Fs: fmt::Debug + Send + Sync {
         Ok(Some(bytes))
     }
 
-    /// Replaces a small file durably: after a crash it has the old bytes or the new ones.
+    /// Atomically and durably replaces the contents of a small file. After a crash, the file has
+    /// either the old or the new contents.
     ///
-    /// Writes `path` + `.tmp`, syncs it, renames it, syncs the folder.
+    /// This writes `<path>.tmp`, fsyncs it, renames it to `path` and fsyncs the directory.
     fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_os_string();
         name.push(".tmp");
@@ -79,37 +83,39 @@ pub trait Fs: fmt::Debug + Send + Sync {
     }
 }
 
-/// An open file, shared by its users. Offsets are explicit; there is no cursor.
+/// An open file that can be shared between threads. It has no seek position, so every read and
+/// write takes an offset.
 pub trait File: fmt::Debug + Send + Sync {
-    /// Bytes of the file.
+    /// Returns the size of the file in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
+    /// Returns true if the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `bytes` from `offset` on; an error if the file ends before.
+    /// Reads exactly `bytes.len()` bytes at `offset`. Returns an error if the file is too short.
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Writes `bytes` at `offset`, growing the file if needed.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts or grows (with zeros) the file.
+    /// Truncates the file to `len`, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Returns once everything written before is durable (`fdatasync`).
+    /// Blocks until all earlier writes are durable (`fdatasync`).
     ///
-    /// After an error nothing may be assumed durable and the call must not be repeated in the hope of a better
-    /// answer: the kernel has forgotten the pages.
+    /// After an error, none of those writes can be assumed durable. The call must not be retried,
+    /// because the kernel has marked the pages clean and a retry would succeed without writing
+    /// them.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// Holds a lock until it is dropped.
-pub struct FileLock(#[expect(dead_code, reason = "held for its drop")] Box<dyn Send + Sync>);
+/// A guard that holds a file lock until it is dropped.
+pub struct FileLock(#[expect(dead_code, reason = "the guard is only held until drop")] Box<dyn Send + Sync>);
 
 impl FileLock {
-    /// A lock that is held as long as `guard` lives.
+    /// Wraps a `guard` that releases the lock when it is dropped.
     pub fn new(guard: impl Send + Sync + 'static) -> FileLock {
         FileLock(Box::new(guard))
     }

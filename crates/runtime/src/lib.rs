@@ -1,8 +1,9 @@
-//! The outside world behind small traits: time, random numbers, files and threads.
+//! Abstractions over the operating system: time, random numbers, files and threads.
 //!
-//! Cores (docs/ARCHITECTURE.md) take none of these: they get time and randomness as inputs. Shells are generic over
-//! [`Clock`] and [`Fs`], so that tests and the simulator put a virtual world under the same code:
-//! [`real`] is the machine, [`sim`] is a disk that loses what was not synced and a clock that somebody sets.
+//! Cores (see docs/ARCHITECTURE.md) use none of these and take time and randomness as inputs.
+//! Shells are generic over [`Clock`] and [`Fs`], so tests and the simulator can run the same code
+//! in a simulated environment. [`real`] has the OS implementations. [`sim`] has a manually driven
+//! clock and a file system that loses unsynced data in a crash.
 
 pub mod aside;
 pub mod bell;

@@ -1,8 +1,9 @@
-//! A few threads for work that may take long. They give way to all other threads of the process.
+//! A small, low-priority thread pool for jobs that may run for a long time.
 //!
-//! Short work does not wait for long work: all threads but one may be at long work at a time. What is long shows when it has
-//! run for a while (`SLICE`). If there is no place for more of it then, it is put back, and begins anew when there is one:
-//! nobody has to stop in the middle of something, and what is lost is a slice.
+//! Short jobs never wait behind long ones, because one thread is always kept free of long jobs. A
+//! job counts as long once it has run for a time slice (`SLICE`). If no slot for a long job is free
+//! at that point, the job is requeued and restarted when one becomes free. No job has to be
+//! suspended midway, and a restart wastes only one time slice.
 
 use std::{
     collections::VecDeque,
@@ -20,22 +21,23 @@ use types::Histogram;
 
 use crate::{Clock, task};
 
-/// Work that has run for so long is long work.
+/// A job that has run for this long counts as a long job.
 const SLICE: Duration = Duration::from_millis(20);
 
-/// What came of a turn.
+/// The result of running a job once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// There is nothing left to do.
+    /// The job has finished.
     Done,
-    /// It might not go on, and is to begin anew.
+    /// The job was told to stop and must be restarted later.
     Again,
 }
 
-/// Something to do. It asks its turn every now and then whether to go on.
+/// A job for the pool. It must call [`Permit::may_continue`] periodically.
 type Work = Box<dyn FnMut(&Arc<Turn>) -> Outcome + Send>;
 
-/// The threads. Clones are the same; without any, what runs is the last.
+/// A handle to a thread pool. Clones share the pool. Dropping the last handle stops it without
+/// waiting for running jobs.
 #[derive(Clone)]
 pub struct Pool(Arc<Handle>);
 
@@ -46,23 +48,23 @@ struct Handle {
 
 struct Shared {
     clock: Arc<dyn Clock>,
-    /// How many may be at long work at once.
+    /// The maximum number of long jobs that may run at once.
     long_max: usize,
-    /// How much may wait.
+    /// The maximum number of new jobs in the queue.
     waiting_max: usize,
     state: Mutex<State>,
-    /// Rings when there is work that a thread may take.
+    /// Notified when a job is queued or the pool stops.
     wake: Condvar,
     is_stopped: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    /// Work that nobody has begun.
+    /// Jobs that have not started yet.
     new: VecDeque<Waiting>,
-    /// Long work that was put back.
+    /// Long jobs that were requeued.
     long: VecDeque<Waiting>,
-    /// How many threads are at work, and at long work.
+    /// The number of running jobs. `running_long` counts the long ones among them.
     running: usize,
     running_long: usize,
     statistics: Statistics,
@@ -73,28 +75,29 @@ struct Waiting {
     work: Work,
 }
 
-/// What a pool did and does.
+/// A pool's current load and cumulative counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// How many there are.
+    /// The number of threads.
     pub threads: usize,
-    /// Work that runs.
+    /// The number of running jobs.
     pub running: usize,
-    /// Work that waits.
+    /// The number of queued jobs.
     pub waiting: usize,
-    /// Work that found too much before it.
+    /// The number of jobs rejected because the queue was full or the pool had stopped.
     pub refused: u64,
-    /// Times that long work was put back.
+    /// The number of times that a long job was requeued.
     pub put_back: u64,
-    /// Microseconds that new work waited for a thread.
+    /// The time that new jobs waited for a thread, in microseconds.
     pub waited: Histogram<27>,
 }
 
 impl Pool {
-    /// Starts `threads` threads, two at least, for which at most `waiting_max` pieces of work wait.
+    /// Starts a pool with `threads` threads, or two if that is more. At most `waiting_max` new jobs
+    /// can be queued.
     ///
     /// # Errors
-    /// The machine gives no more threads.
+    /// Returns an error if the OS cannot create a thread.
     pub fn start(
         name: &str,
         threads: usize,
@@ -122,11 +125,12 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Has `work` done. Every now and then it asks its turn whether to go on; if not, it returns soon. It is dropped when
-    /// nothing is left to do, when it panics, and when the pool stops.
+    /// Queues `work`. The job must call [`Permit::may_continue`] periodically, and return promptly
+    /// if the result is false. The job is dropped when it finishes, when it panics or when the pool
+    /// stops.
     ///
     /// # Errors
-    /// Too much waits already, or the pool has stopped.
+    /// Returns [`Full`] if the queue is full or the pool has stopped.
     pub fn run(
         &self,
         work: impl FnMut(&Arc<Turn>) -> Outcome + Send + 'static,
@@ -144,12 +148,12 @@ impl Pool {
         Ok(())
     }
 
-    /// Whether it takes nothing any more.
+    /// Returns true if the pool has stopped accepting jobs.
     pub fn is_stopped(&self) -> bool {
         self.0.shared.is_stopped()
     }
 
-    /// What it did and does.
+    /// Returns the pool's current load and cumulative counters.
     pub fn statistics(&self) -> Statistics {
         let threads = self.0.shared.long_max + 1;
         let state = self.0.shared.state();
@@ -157,20 +161,20 @@ impl Pool {
         Statistics { threads, running, waiting, ..state.statistics }
     }
 
-    /// Drops what waits, has what runs end soon, and waits for it. Calling it again is harmless.
+    /// Drops all queued jobs, tells running jobs to stop and waits for them. This is idempotent.
     pub fn stop(&self) {
         self.0.shared.stop();
         let threads = std::mem::take(&mut *self.0.threads());
         for thread in threads {
-            // What has panicked has said so.
+            // The panic hook has already reported any panic.
             let _ = thread.join();
         }
     }
 }
 
-/// There is no room for more work.
+/// The error returned when the pool's queue is full or the pool has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too much work waits already")]
+#[error("the thread pool queue is full")]
 pub struct Full;
 
 impl fmt::Debug for Pool {
@@ -186,7 +190,7 @@ impl Handle {
 }
 
 impl Drop for Handle {
-    /// Waits for nobody: this may be one of the threads.
+    /// Stops the pool without joining its threads, because this may run on one of them.
     fn drop(&mut self) {
         self.shared.stop();
     }
@@ -194,7 +198,7 @@ impl Drop for Handle {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics between two changes that belong together.
+        // Poisoning can be ignored, because no code panics while the state is inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -212,7 +216,7 @@ impl Shared {
         drop(dropped);
     }
 
-    /// The life of a thread.
+    /// Runs a worker thread until the pool stops.
     fn work(self: &Arc<Shared>) {
         while let Some((mut waiting, is_long)) = self.next() {
             let turn = Arc::new(Turn {
@@ -232,12 +236,13 @@ impl Shared {
                 continue;
             }
             drop(state);
-            // Whoever waits for it hears of its end.
+            // Drop the job outside the lock. This signals its completion to any waiter.
             drop(waiting);
         }
     }
 
-    /// What a thread does next, and whether it is long work. `None`: the pool has stopped.
+    /// Blocks until a job can run, and returns it along with whether it is a long job. Returns
+    /// `None` if the pool has stopped.
     fn next(&self) -> Option<(Waiting, bool)> {
         let mut state = self.state();
         loop {
@@ -259,7 +264,7 @@ impl Shared {
 }
 
 impl State {
-    /// Of what may run now, that which has waited longest.
+    /// Dequeues the runnable job that has waited longest, and returns whether it is a long job.
     fn take(&mut self, long_max: usize) -> Option<(Waiting, bool)> {
         let new = self.new.front().map(|waiting| waiting.since);
         let long = self.long.front().map(|waiting| waiting.since);
@@ -271,7 +276,7 @@ impl State {
     }
 }
 
-/// Permission to work.
+/// A running job's permission to use a pool thread.
 pub struct Turn {
     shared: Arc<Shared>,
     began: Duration,
@@ -279,7 +284,8 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Whether to go on. Costs a reading of the clock, until it is long work.
+    /// Returns true if the job may keep running. Each call reads the clock, until the job has been
+    /// admitted as a long job.
     pub fn goes_on(&self) -> bool {
         let shared = &*self.shared;
         if shared.is_stopped() {
@@ -315,7 +321,9 @@ mod tests {
     use super::*;
     use crate::sim::SimClock;
 
-    /// Work that says when it has begun, and asks whether to go on each time that it is told to. Ends with the orders.
+    /// Returns a job that the test controls, with its two channels. The job sends `name` when it
+    /// starts. For each step that the test sends, it calls `may_continue` and sends back the
+    /// result. It finishes when the step channel is closed.
     fn obedient(
         began: Sender<&'static str>,
         name: &'static str,
@@ -352,7 +360,7 @@ mod tests {
         };
         assert!(ask(&order_one, &answer_one) && ask(&order_other, &answer_other));
         clock.advance(SLICE);
-        // There is one place for long work.
+        // With two threads, only one long job may run.
         assert!(ask(&order_one, &answer_one) && !ask(&order_other, &answer_other));
         for _ in 0..3 {
             let began = began.clone();
@@ -364,10 +372,10 @@ mod tests {
             assert_eq!(begins.recv(), Ok("short"));
         }
         let Statistics { running, waiting, put_back, .. } = pool.statistics();
-        assert!((1..=2).contains(&running), "the last short one may not have left");
+        assert!((1..=2).contains(&running), "only the long job and the last short job may still be running");
         assert_eq!((waiting, put_back), (1, 1));
         drop(order_one);
-        assert_eq!(begins.recv(), Ok("other"), "begins anew when there is a place");
+        assert_eq!(begins.recv(), Ok("other"), "the requeued job must restart once a slot is free");
         clock.advance(SLICE);
         assert!(ask(&order_other, &answer_other));
         drop(order_other);
@@ -394,7 +402,7 @@ mod tests {
             let pool = pool.clone();
             move || pool.stop()
         });
-        // It is dropped without having run.
+        // Stopping the pool drops the queued job without running it.
         assert!(waiting_ends.recv().is_err());
         for (order, answer) in &at_work {
             order.send(()).unwrap();
@@ -420,6 +428,6 @@ mod tests {
         let last = move |_: &Arc<Turn>| done.send(()).map_or(Outcome::Again, |()| Outcome::Done);
         pool.run(last).unwrap();
         assert_eq!(ends.recv(), Ok(()));
-        assert!(ends.recv().is_err(), "all work was dropped");
+        assert!(ends.recv().is_err(), "all jobs should have been dropped");
     }
 }

@@ -1,52 +1,54 @@
-//! Random numbers from a seed.
+//! A seedable random number generator.
 
 use std::ops::RangeBounds;
 
-/// A generator of random numbers. The same seed gives the same numbers.
+/// A deterministic random number generator. The same seed produces the same sequence.
 #[derive(Clone, Debug)]
 pub struct Rng(fastrand::Rng);
 
 impl Rng {
-    /// Starts from `seed`.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Rng {
         Rng(fastrand::Rng::with_seed(seed))
     }
 
-    /// Starts from the machine's entropy. Only for shells that begin something new (a cluster id, say).
+    /// Creates a generator seeded from system entropy. Only shells may use this, for example to
+    /// generate a new cluster ID.
     pub fn from_entropy() -> Rng {
         #[expect(
             clippy::disallowed_methods,
-            reason = "the one place where the machine's entropy enters"
+            reason = "this is the only permitted source of system entropy"
         )]
         Rng(fastrand::Rng::new())
     }
 
-    /// Any number.
+    /// Returns a random `u64`.
     pub fn u64(&mut self) -> u64 {
         self.0.u64(..)
     }
 
-    /// A number in `range`, which must not be empty.
+    /// Returns a random number in `range`, which must not be empty.
     pub fn range(&mut self, range: impl RangeBounds<u64>) -> u64 {
         self.0.u64(range)
     }
 
-    /// A number from 0 up to but without 1.
+    /// Returns a random number in `[0, 1)`.
     pub fn f64(&mut self) -> f64 {
         self.0.f64()
     }
 
-    /// True with the given probability.
+    /// Returns true with the given probability.
     pub fn chance(&mut self, probability: f64) -> bool {
         self.0.f64() < probability
     }
 
-    /// A generator of its own, for a part that must not shift the numbers of others.
+    /// Derives an independent generator, so that one component's use of randomness does not change
+    /// the sequence that others see.
     pub fn fork(&mut self) -> Rng {
         Rng(self.0.fork())
     }
 
-    /// Fills `bytes`.
+    /// Fills `bytes` with random data.
     pub fn fill(&mut self, bytes: &mut [u8]) {
         self.0.fill(bytes);
     }

@@ -1,11 +1,12 @@
-//! Threads with names. The only place that starts one.
+//! Helpers for named threads. All threads must be spawned through this module.
 
 use std::{io, thread};
 
-/// Starts a thread that shows up as `name` (15 characters at most on Linux) in the machine's tools.
+/// Spawns a thread called `name`, as shown by tools such as `top`. Linux truncates the name to 15
+/// bytes.
 ///
 /// # Errors
-/// The machine gives no more threads.
+/// Returns an error if the OS cannot create a thread.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
@@ -13,11 +14,11 @@ pub fn spawn<T: Send + 'static>(
     thread::Builder::new().name(name.to_owned()).spawn(body)
 }
 
-/// Lets all other threads of the machine go first, for good: while there are more that want a processor than there are processors,
-/// the caller gets about a seventieth of what another one gets.
+/// Permanently lowers the calling thread's scheduling priority to nice 19. Under CPU contention,
+/// the thread gets about 1/70 of the CPU time of a normal thread.
 pub fn give_way() {
-    // Elsewhere the whole process would have to wait.
+    // On other platforms, this would lower the priority of the whole process.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    // A machine that refuses this treats all threads alike.
+    // If this fails, the thread just keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, 19);
 }

@@ -1,14 +1,18 @@
-//! The machine's disk, with syncs that fail and power that goes: for engines, which open their files themselves.
+//! Injects fsync failures and power failures below code that opens its own files, such as the
+//! storage engines.
 //!
-//! A test program answers for the calls of the C library by which files get to a disk
-//! ([`answer_for_the_disk!`](crate::answer_for_the_disk)). Below the folder of a [`FailingDisk`] they reach none: what would
-//! be on it is noted page by page, and [`FailingDisk::cut_power`] lays that out in another folder.
+//! A test binary overrides libc's write and fsync functions with
+//! [`intercept_disk_io!`](crate::intercept_disk_io). For files under the root of a [`FailingDisk`],
+//! an fsync does not reach the real disk. Instead, the pages that would be durable are recorded,
+//! and [`FailingDisk::cut_power`] writes them to another directory.
 //!
-//! A failed sync does what Linux does. The pages that it should have written count as written from then on, though the disk
-//! does not have them: no later sync writes them, unless somebody writes them again. Each handle that is open on the file is
-//! told of the failure once. A created, renamed or removed name is on the disk when its folder was synced, and not before.
+//! A failed fsync behaves as it does on Linux. Its dirty pages are marked clean without reaching
+//! the disk, so a later fsync skips them unless they are rewritten. Each handle that is open on the
+//! file receives the error once. A file creation, rename or removal becomes durable only when its
+//! directory is fsynced.
 //!
-//! [`SimFs`](crate::sim::SimFs) is the disk for code that goes through [`Fs`](crate::Fs): it needs no process of its own.
+//! Code that goes through [`Fs`](crate::Fs) should use [`SimFs`](crate::sim::SimFs) instead, which
+//! does not need a separate test binary.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map},
@@ -28,7 +32,8 @@ use rustix::fs::SeekFrom;
 
 const PAGE: usize = 4096;
 
-/// Has a test program answer for `fsync`, `fdatasync`, `write` and `pwrite64`. To be called once, at the top of the program.
+/// Overrides `fsync`, `fdatasync`, `write` and `pwrite64` in a test binary. Invoke it once, at the
+/// crate root.
 #[macro_export]
 macro_rules! answer_for_the_disk {
     () => {
@@ -43,19 +48,19 @@ macro_rules! answer_for_the_disk {
         }
 
         /// # Safety
-        /// As of the C library's.
+        /// The requirements of libc's `write` apply.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn write(
             file: ::std::ffi::c_int,
             bytes: *const ::std::ffi::c_void,
             len: usize,
         ) -> isize {
-            // SAFETY: the caller keeps to what the C library asks for.
+            // SAFETY: the caller upholds the requirements of libc's `write`.
             unsafe { $crate::testing::write(file, bytes, len) }
         }
 
         /// # Safety
-        /// As of the C library's.
+        /// The requirements of libc's `pwrite64` apply.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn pwrite64(
             file: ::std::ffi::c_int,
@@ -63,27 +68,27 @@ macro_rules! answer_for_the_disk {
             len: usize,
             offset: i64,
         ) -> isize {
-            // SAFETY: the caller keeps to what the C library asks for.
+            // SAFETY: the caller upholds the requirements of libc's `pwrite64`.
             unsafe { $crate::testing::write_at(file, bytes, len, offset) }
         }
     };
 }
 
-/// A folder whose disk is made up.
+/// A simulated disk that backs one directory tree.
 #[derive(Debug)]
 pub struct FailingDisk {
     root: PathBuf,
 }
 
-/// All of them: the C library's calls name none.
+/// All simulated disks. This is global because the libc functions only receive a file descriptor.
 static DISKS: Mutex<Vec<Disk>> = Mutex::new(Vec::new());
 
 struct Disk {
     root: PathBuf,
     files: HashMap<u64, Image>,
-    /// What synced folders have.
+    /// The entries of each directory as of its last successful fsync, by inode.
     folders: HashMap<u64, BTreeMap<OsString, Entry>>,
-    /// Handles that have not been told of a failure yet.
+    /// The handles, as (descriptor, inode), that have yet to receive an earlier fsync error.
     untold: HashSet<(RawFd, u64)>,
     syncs: u64,
     failing: Option<u64>,
@@ -97,24 +102,24 @@ struct Entry {
     is_folder: bool,
 }
 
-/// A file.
+/// The simulated on-disk state of a file.
 struct Image {
-    /// Keeps the inode from being given to another file, also when this one is removed.
+    /// Keeps the inode number from being reused, even after the file is removed.
     _held: File,
-    /// What the disk has.
+    /// The durable length of the file. `pages` holds its durable contents.
     len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
-    /// Fingerprints of the pages that count as written.
+    /// Hashes of the pages that the simulated kernel considers clean.
     clean: BTreeMap<u64, u64>,
-    /// Pages that were written again, perhaps with what they had.
+    /// Pages written since the last fsync. They are dirty even if their contents are unchanged.
     touched: BTreeSet<u64>,
 }
 
 impl FailingDisk {
-    /// Makes up a disk below `root`, which exists.
+    /// Creates a simulated disk for the existing directory `root`.
     ///
     /// # Errors
-    /// The machine can't tell where that is.
+    /// Returns an error if `root` cannot be canonicalized.
     pub fn new(root: &Path) -> io::Result<FailingDisk> {
         let root = root.canonicalize()?;
         disks().push(Disk {
@@ -130,7 +135,8 @@ impl FailingDisk {
         Ok(FailingDisk { root })
     }
 
-    /// Lets `successes` more syncs (of files or folders) succeed and the one after fail. Later ones succeed.
+    /// Makes one file or directory fsync fail after `successes` more have succeeded. Later fsyncs
+    /// succeed.
     pub fn fail_sync(&self, successes: u64) {
         self.with(|disk| {
             disk.failing = Some(disk.syncs + successes);
@@ -138,17 +144,18 @@ impl FailingDisk {
         });
     }
 
-    /// Whether the sync that was to fail has come, and failed.
+    /// Returns true if the injected fsync failure has occurred.
     pub fn has_failed(&self) -> bool {
         self.with(|disk| disk.failed)
     }
 
-    /// The process is dead: whatever it still says to the disk comes to nothing. What it wrote is in the machine's memory.
+    /// Simulates killing the process. Every fsync fails until [`restart`](FailingDisk::restart),
+    /// but written data stays in the page cache.
     pub fn kill(&self) {
         self.with(|disk| disk.is_dead = true);
     }
 
-    /// The next process begins.
+    /// Simulates starting a new process. This clears any pending fsync failure.
     pub fn restart(&self) {
         self.with(|disk| {
             disk.is_dead = false;
@@ -157,10 +164,10 @@ impl FailingDisk {
         });
     }
 
-    /// Lays out in `to` what a power cut at this moment leaves.
+    /// Writes the files that would survive a power failure right now to the directory `to`.
     ///
     /// # Errors
-    /// The machine refuses to write that.
+    /// Returns an error if the files cannot be written.
     pub fn cut_power(&self, to: &Path) -> io::Result<()> {
         let root = fs::metadata(&self.root)?.ino();
         self.with(|disk| disk.lay_out(root, to))
@@ -169,7 +176,7 @@ impl FailingDisk {
     fn with<T>(&self, act: impl FnOnce(&mut Disk) -> T) -> T {
         let mut disks = disks();
         let disk = disks.iter_mut().find(|disk| disk.root == self.root);
-        act(disk.expect("it is there as long as its handle"))
+        act(disk.expect("a disk must stay registered until its handle is dropped"))
     }
 }
 
@@ -183,11 +190,11 @@ fn disks() -> MutexGuard<'static, Vec<Disk>> {
     DISKS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What `fsync` and `fdatasync` answer.
+/// Implements `fsync` and `fdatasync`.
 pub fn sync(file: c_int) -> c_int {
     let synced = on_disk_of(file, |disk, handle| disk.sync(file, handle));
     let synced = synced.unwrap_or_else(|| {
-        // SAFETY: whoever syncs a file has it open.
+        // SAFETY: the caller of `fsync` keeps the descriptor open during the call.
         Ok(rustix::fs::fsync(unsafe { BorrowedFd::borrow_raw(file) })?)
     });
     match synced {
@@ -196,16 +203,17 @@ pub fn sync(file: c_int) -> c_int {
     }
 }
 
-/// What `write` answers.
+/// Implements `write`.
 ///
 /// # Safety
-/// `file` is open and `bytes` has `len` bytes.
+/// `file` must be open, and `bytes` must be valid for reads of `len` bytes.
 pub unsafe fn write(file: c_int, bytes: *const c_void, len: usize) -> isize {
-    // SAFETY: the caller says so.
+    // SAFETY: the caller guarantees that `file` is open and `bytes` is valid.
     let (handle, bytes) = unsafe { (BorrowedFd::borrow_raw(file), of_caller(bytes, len)) };
     match rustix::io::write(handle, bytes) {
         Ok(written) => {
-            // Where it ended; what has no such place is no file.
+            // Derive the write offset from the file position. A descriptor without a position is
+            // not a regular file.
             if let Ok(end) = rustix::fs::tell(handle) {
                 note(file, end.saturating_sub(written as u64), written);
             }
@@ -215,12 +223,12 @@ pub unsafe fn write(file: c_int, bytes: *const c_void, len: usize) -> isize {
     }
 }
 
-/// What `pwrite64` answers.
+/// Implements `pwrite64`.
 ///
 /// # Safety
-/// `file` is open and `bytes` has `len` bytes.
+/// `file` must be open, and `bytes` must be valid for reads of `len` bytes.
 pub unsafe fn write_at(file: c_int, bytes: *const c_void, len: usize, offset: i64) -> isize {
-    // SAFETY: the caller says so.
+    // SAFETY: the caller guarantees that `file` is open and `bytes` is valid.
     let (handle, bytes) = unsafe { (BorrowedFd::borrow_raw(file), of_caller(bytes, len)) };
     let offset = offset as u64;
     match rustix::io::pwrite(handle, bytes, offset) {
@@ -233,18 +241,19 @@ pub unsafe fn write_at(file: c_int, bytes: *const c_void, len: usize, offset: i6
 }
 
 /// # Safety
-/// `bytes` has `len` bytes, if it has any.
+/// Unless `len` is 0, `bytes` must be valid for reads of `len` bytes.
 unsafe fn of_caller<'a>(bytes: *const c_void, len: usize) -> &'a [u8] {
     match len {
         0 => &[],
-        // SAFETY: the caller says so.
+        // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes.
         _ => unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), len) },
     }
 }
 
-/// Notes which pages were written.
+/// Marks the written pages as dirty.
 fn note(file: RawFd, offset: u64, written: usize) {
-    // What a panic says here may not wait for the disks, which the panicking one may hold.
+    // Skip stderr. A panicking thread may already hold the `DISKS` lock, and printing its message
+    // would deadlock.
     if written == 0 || file == libc::STDERR_FILENO {
         return;
     }
@@ -258,14 +267,15 @@ fn note(file: RawFd, offset: u64, written: usize) {
     });
 }
 
-/// Leaves the error where the C library's callers look for it.
+/// Stores `error` in `errno` and returns -1, as libc functions do on failure.
 fn refuse(error: &io::Error) -> isize {
-    // SAFETY: the place is this thread's own, and always there.
+    // SAFETY: `errno` is thread-local, and its address is valid for the lifetime of the thread.
     unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
     -1
 }
 
-/// Does something on the disk that has the file; `None`: it is on none that is made up.
+/// Calls `act` with the simulated disk that holds `file`. Returns `None` if the file is not on a
+/// simulated disk.
 fn on_disk_of(
     file: RawFd,
     act: impl FnOnce(&mut Disk, &Path) -> io::Result<()>,
@@ -299,7 +309,7 @@ impl Disk {
             let others = open_on(inode)?;
             self.untold.extend(others.into_iter().map(|other| (other, inode)));
         }
-        // Whoever was not told of an earlier failure is told now.
+        // Report an error that is still pending for this handle.
         if self.untold.remove(&(file, inode)) { failure() } else { Ok(()) }
     }
 
@@ -323,7 +333,7 @@ impl Disk {
             let found = Entry { inode: entry.ino(), is_folder: entry.file_type()?.is_dir() };
             if !found.is_folder {
                 match self.image(found.inode, &entry.path()) {
-                    // Somebody has just removed it.
+                    // The file was removed concurrently.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                     held => drop(held?),
                 }
@@ -348,7 +358,7 @@ impl Disk {
 }
 
 impl Image {
-    /// Writes back what was written since the last time; if that `reaches` the disk, it has it.
+    /// Marks all dirty pages as clean. They only become durable if `succeeds` is true.
     fn write_back(&mut self, handle: &Path, len: u64, reaches: bool) -> io::Result<()> {
         let found = pages(&File::open(handle)?)?;
         let touched = std::mem::take(&mut self.touched);
@@ -374,7 +384,7 @@ impl Image {
     fn lay_out(&self, path: &Path) -> io::Result<()> {
         let file = File::create(path)?;
         for (number, page) in &self.pages {
-            // Not by the C library, which would ask here what it is to answer.
+            // Bypass libc, whose overridden `pwrite64` would deadlock on the `DISKS` lock.
             let mut written = 0;
             while written < page.len() {
                 let offset = number * PAGE as u64 + written as u64;
@@ -385,7 +395,7 @@ impl Image {
     }
 }
 
-/// The pages that have something.
+/// Reads the allocated pages of a file, skipping holes. The result is keyed by page number.
 fn pages(file: &File) -> io::Result<BTreeMap<u64, Vec<u8>>> {
     let mut found = BTreeMap::new();
     let mut at = 0;
@@ -410,12 +420,12 @@ fn pages(file: &File) -> io::Result<BTreeMap<u64, Vec<u8>>> {
     }
 }
 
-/// Everything that is open on a file in this process.
+/// Returns all of this process's file descriptors that refer to `inode`.
 fn open_on(inode: u64) -> io::Result<Vec<RawFd>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc/self/fd")? {
         let entry = entry?;
-        // Some are closed meanwhile.
+        // Ignore errors, because a descriptor may be closed concurrently.
         let is_it = fs::metadata(entry.path()).is_ok_and(|metadata| metadata.ino() == inode);
         if is_it && let Some(file) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
             found.push(file);

@@ -1,21 +1,22 @@
-//! The machine's clock.
+//! The system clock.
 //!
-//! On Linux the monotonic reading is `CLOCK_BOOTTIME`: it goes on while the machine sleeps. A leader that wakes up
-//! from a suspended virtual machine must find its lease expired, and `CLOCK_MONOTONIC`, which stands still
-//! meanwhile, would let it serve reads that another leader has overtaken.
+//! On Linux, monotonic time comes from `CLOCK_BOOTTIME`, which keeps advancing during suspend. A
+//! leader that resumes in a suspended VM must see that its lease has expired. `CLOCK_MONOTONIC`
+//! pauses during suspend, so it would let the leader serve stale reads after a new leader has been
+//! elected.
 
 use std::time::{Duration, SystemTime};
 
 use crate::Clock;
 
-/// The machine's clock. Monotonic readings count from its creation.
+/// The system clock. Its monotonic time is measured from the clock's creation.
 #[derive(Debug)]
 pub struct RealClock {
     start: boot::Moment,
 }
 
 impl RealClock {
-    /// A clock whose monotonic readings begin at zero.
+    /// Creates a clock whose monotonic time starts at zero.
     pub fn new() -> RealClock {
         RealClock { start: boot::now() }
     }
@@ -35,10 +36,10 @@ impl Clock for RealClock {
     fn wall(&self) -> Duration {
         #[expect(
             clippy::disallowed_methods,
-            reason = "the one place where the machine's date enters"
+            reason = "this is the only permitted source of wall-clock time"
         )]
         let now = SystemTime::now();
-        // A clock that stands before 1970 is not set at all; zero says so as well as any number.
+        // A time before 1970 means that the system clock is not set, so report zero.
         now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     }
 }
@@ -49,7 +50,7 @@ mod boot {
 
     use rustix::time::{ClockId, clock_gettime};
 
-    /// Time since the machine was started.
+    /// The time since boot.
     pub(super) type Moment = Duration;
 
     pub(super) fn now() -> Moment {
@@ -73,7 +74,7 @@ mod boot {
     pub(super) fn now() -> Moment {
         #[expect(
             clippy::disallowed_methods,
-            reason = "the one place where the machine's monotonic clock enters"
+            reason = "this is the only permitted source of monotonic time"
         )]
         Instant::now()
     }
@@ -100,6 +101,6 @@ mod tests {
 
     #[test]
     fn the_date_is_later_than_this_code() {
-        assert!(RealClock::new().wall_ms() > 1_750_000_000_000, "the machine's date is not set");
+        assert!(RealClock::new().wall_ms() > 1_750_000_000_000, "the system clock is not set");
     }
 }

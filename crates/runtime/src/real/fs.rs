@@ -1,7 +1,7 @@
-//! The machine's file system: `pread`, `pwrite`, `fdatasync`, `flock`.
+//! The real file system, implemented with `pread`, `pwrite`, `fdatasync` and `flock`.
 //!
-//! Nothing is cached and nothing is retried: what the kernel answers is what the caller gets. New files and directories are
-//! accessible only to their owner, because they hold the users' data.
+//! Nothing is cached or retried, so callers see the kernel's results directly. New files and
+//! directories are accessible only to their owner, because they hold user data.
 
 use std::{
     collections::BTreeSet,
@@ -22,12 +22,12 @@ use types::timestamp::utc;
 use super::RealClock;
 use crate::{Clock, File, Fs, fs::FileLock};
 
-/// The machine's file system.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealFs;
 
 impl RealFs {
-    /// The machine's file system.
+    /// Creates a handle to the operating system's file system.
     pub fn new() -> RealFs {
         RealFs
     }
@@ -69,7 +69,8 @@ impl Fs for RealFs {
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
         let file = open_or_create(path)?;
         let metadata = file.metadata()?;
-        // On some network file systems `flock` locks out other processes only; the list locks out ourselves.
+        // On some network file systems, `flock` only excludes other processes. `HELD` excludes
+        // other callers in this process.
         let Some(entry) = HeldEntry::take((metadata.dev(), metadata.ino())) else {
             return Ok(None);
         };
@@ -78,7 +79,8 @@ impl Fs for RealFs {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
             Err(error) => return Err(error.into()),
         }
-        // For people who find the lock taken. That it can't be written (a full disk) does not undo the lock.
+        // Record the holder for diagnostics. The lock remains valid if this write fails, for
+        // example on a full disk.
         let _ = write_holder(&file);
         Ok(Some(FileLock::new((file, entry))))
     }
@@ -86,14 +88,15 @@ impl Fs for RealFs {
     fn make_private(&self, dir: &Path) {
         let mode = fs::metadata(dir).map(|metadata| metadata.mode()).unwrap_or_default();
         if mode & 0o077 != 0 {
-            // This fails if another user owns the directory, or if the file system has no modes.
+            // This fails if another user owns the directory, or if the file system does not support
+            // permissions.
             let _ = fs::set_permissions(dir, fs::Permissions::from_mode(mode & !0o077));
         }
     }
 
     fn pin(&self, path: &Path) -> io::Result<FileLock> {
         let file = fs::File::open(path)?;
-        // This waits at most for one `remove_unless_pinned`.
+        // This blocks for at most the duration of one `remove_unless_pinned` call.
         flock(&file, FlockOperation::LockShared)?;
         Ok(FileLock::new(file))
     }
@@ -109,7 +112,7 @@ impl Fs for RealFs {
         }
     }
 
-    // The default opens the file for writing, which fails on read-only media.
+    // The default implementation opens the file for writing, which fails on read-only media.
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -148,20 +151,22 @@ impl File for RealFile {
     }
 }
 
-/// Bytes of the disk that `path` is on, and how many of them are free; 0 where the machine does not say. What is not there yet
-/// will be on the disk of the folder above it.
+/// Returns the capacity and the available bytes of the file system that holds `path`, or zeros if
+/// they are unknown. If `path` does not exist yet, its nearest existing ancestor is used.
 pub fn disk_space(path: &Path) -> (u64, u64) {
     let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(or_here(path)).ok());
     disk.map_or((0, 0), |disk| (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
 
-/// Has what was written to a file go to the disk, and waits for what was on its way there already. So little is left when the
-/// file, or another one on the disk, is synced. It is no sync: neither the file's size nor a cache of the disk is minded.
+/// Starts writeback of a file's dirty pages, after waiting for any writeback already in progress.
+/// This shortens later fsyncs of this and other files on the disk. It does not provide durability,
+/// because it flushes neither the file's metadata nor the disk's write cache.
 pub fn write_out(file: &fs::File) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     {
         let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
-        // SAFETY: the descriptor is open as long as `file` is there, and no memory is given away.
+        // SAFETY: the descriptor stays open while `file` is borrowed, and the call takes no
+        // pointers.
         if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, how) } != 0 {
             return Err(io::Error::last_os_error());
         }
@@ -179,7 +184,8 @@ fn open_or_create(path: &Path) -> io::Result<fs::File> {
         .open(path)
 }
 
-/// The parent of `file.txt` is `""`, which the kernel does not take for the current folder.
+/// Maps the empty path to `.`. The parent of `file.txt` is `""`, which the kernel does not accept
+/// as the current directory.
 fn or_here(dir: &Path) -> &Path {
     if dir.as_os_str().is_empty() { Path::new(".") } else { dir }
 }
@@ -191,7 +197,7 @@ fn held() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
     HELD.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One entry of [`HELD`], taken out again when it is dropped.
+/// An entry in [`HELD`]. Dropping it removes the entry.
 struct HeldEntry((u64, u64));
 
 impl HeldEntry {

@@ -1,7 +1,7 @@
-//! The machine: its clock and its file system.
+//! The real clock and file system.
 //!
-//! The only place of the project that reads the machine's clocks. What else a shell needs from the machine, it gets
-//! through [`Clock`](crate::Clock) and [`Fs`](crate::Fs).
+//! No other module reads the system clocks. Shells access the OS through [`Clock`](crate::Clock)
+//! and [`Fs`](crate::Fs).
 
 mod clock;
 mod fs;

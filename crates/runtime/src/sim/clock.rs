@@ -1,4 +1,4 @@
-//! A clock that stands still until somebody moves it.
+//! A simulated clock that only advances when the caller advances it.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -7,7 +7,8 @@ use std::{
 
 use crate::Clock;
 
-/// A clock that stands still until somebody moves it. The date may jump, the monotonic reading may not.
+/// A manually driven clock. Its wall-clock time can be set freely, but its monotonic time only
+/// moves forward.
 #[derive(Debug)]
 pub struct SimClock {
     hands: Mutex<Hands>,
@@ -20,19 +21,20 @@ struct Hands {
 }
 
 impl SimClock {
-    /// A clock whose monotonic reading is zero and whose date is `wall` (time since 1970).
+    /// Creates a clock with a monotonic time of zero and the wall-clock time `wall`, measured from
+    /// the Unix epoch.
     pub fn new(wall: Duration) -> SimClock {
         SimClock { hands: Mutex::new(Hands { monotonic: Duration::ZERO, wall }) }
     }
 
-    /// Lets time pass: both readings move on.
+    /// Advances both the monotonic and the wall-clock time by `time`.
     pub fn advance(&self, time: Duration) {
         let mut hands = self.hands();
         hands.monotonic += time;
         hands.wall += time;
     }
 
-    /// Sets the date, forwards or backwards. The monotonic reading stays.
+    /// Sets the wall-clock time, forwards or backwards, without changing the monotonic time.
     pub fn set_wall(&self, wall: Duration) {
         self.hands().wall = wall;
     }

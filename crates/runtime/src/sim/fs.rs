@@ -1,13 +1,18 @@
-//! A file system in memory that keeps after a crash what the contract of [`crate::fs`] promises, and no more.
+//! An in-memory file system whose crashes preserve only what [`crate::fs`] guarantees.
 //!
-//! [`SimFs::crash`] draws one of the states that a power cut at this moment may leave. It does not disturb the file
-//! system it is called on: a test may take a crash of every moment of one run. What was not synced is drawn part by
-//! part: sectors of files (`image.rs`) and names. A name that was created, renamed or removed is either way until its
-//! folder was synced; a rename is one change, never half of it.
+//! [`SimFs::crash`] returns a random state that a power failure could leave right now. It does not
+//! modify the original, so a test can simulate a crash at every point of one run. The fate of
+//! unsynced data is chosen separately for file sectors (`image.rs`) and directory entries. A
+//! creation, rename or removal may be undone until its directory is synced. A rename is always
+//! atomic.
 //!
-//! Faults are asked for by the test: the n-th sync fails ([`SimFs::fail_sync`]), the disk is full
-//! ([`SimFs::set_capacity`]), a bit flips ([`SimFs::flip_bit`]), syncs hang ([`SimFs::hold_syncs`]), the power goes
-//! after n more operations ([`SimFs::cut_power_after`]).
+//! Tests can inject these faults:
+//!
+//! - A failed fsync ([`SimFs::fail_sync`]).
+//! - A full disk ([`SimFs::set_capacity`]).
+//! - A flipped bit ([`SimFs::flip_bit`]).
+//! - Hanging fsyncs ([`SimFs::hold_syncs`]).
+//! - A power failure after a given number of operations ([`SimFs::cut_power_after`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +24,7 @@ use std::{
 use super::image::{Fate, Image};
 use crate::{File, Fs, Rng, fs::FileLock};
 
-/// A file system in memory that can crash. Clones are handles to the same disk.
+/// An in-memory file system that can simulate crashes. Clones share the same disk.
 #[derive(Clone, Default)]
 pub struct SimFs {
     disk: Arc<Disk>,
@@ -28,21 +33,21 @@ pub struct SimFs {
 #[derive(Default)]
 struct Disk {
     state: Mutex<State>,
-    /// Announces changes of `held` and `syncs_waiting`.
+    /// Notified when `held` or `syncs_waiting` changes.
     gate: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    /// The names as everybody sees them.
+    /// The current directory entries, by path.
     names: BTreeMap<PathBuf, Entry>,
-    /// The names that are on the disk for certain.
+    /// The directory entries that are durable.
     synced_names: BTreeMap<PathBuf, Entry>,
-    /// What happened to names whose folder was not synced since, in order.
+    /// The changes to directory entries that are not yet durable, in order.
     name_changes: Vec<NameChange>,
     locked: BTreeSet<PathBuf>,
     capacity: Option<u64>,
-    /// Syncs that still succeed before one fails.
+    /// The number of syncs that will succeed before the injected failure.
     syncs_until_failure: Option<u64>,
     supply: Supply,
     held: bool,
@@ -57,38 +62,40 @@ enum Entry {
     File(Arc<Mutex<Image>>),
 }
 
-/// `entry` appeared as `to`, or disappeared, or both at once.
+/// A change to a directory entry. A creation has only `to`, a removal has only `from`, and a rename
+/// has both.
 struct NameChange {
     from: Option<PathBuf>,
     to: Option<PathBuf>,
     entry: Entry,
 }
 
-/// The power supply.
+/// The state of the simulated power supply.
 #[derive(Clone, Copy, Default)]
 enum Supply {
     #[default]
     Steady,
-    /// It goes during the operation after so many more.
+    /// This many operations succeed, and the power fails during the next one.
     CutAfter(u64),
     Off,
 }
 
-/// What the power supply has to say about an operation.
+/// The power state during a single operation.
 #[derive(PartialEq)]
 enum Power {
     On,
-    /// It goes during this operation: writes have happened, and nothing vouches for them.
+    /// The power fails during this operation. Its effects are applied, but it returns an error and
+    /// may not be durable.
     Failing,
 }
 
 impl SimFs {
-    /// An empty disk.
+    /// Creates an empty file system.
     pub fn new() -> SimFs {
         SimFs::default()
     }
 
-    /// A disk that a power cut at this moment may leave. This one goes on undisturbed.
+    /// Returns a random state that a power failure could leave right now. `self` is not modified.
     pub fn crash(&self, rng: &mut Rng) -> SimFs {
         let state = self.state();
         let mut names = state.synced_names.clone();
@@ -103,7 +110,7 @@ impl SimFs {
                 change.apply(&mut names);
             }
         }
-        // What lies in a folder that was lost is lost.
+        // If a directory was lost, everything in it is lost too.
         let reachable: BTreeSet<PathBuf> = names
             .keys()
             .filter(|path| {
@@ -122,56 +129,58 @@ impl SimFs {
         SimFs { disk: Arc::new(Disk { state: Mutex::new(state), gate: Condvar::new() }) }
     }
 
-    /// Lets `successes` more syncs (of files or folders) succeed and the one after fail. Later ones succeed again, but
-    /// do not cover what the failed one should have covered.
+    /// Makes one file or directory sync fail after `successes` more have succeeded. Later syncs
+    /// succeed, but do not persist the file data that the failed one covered.
     pub fn fail_sync(&self, successes: u64) {
         self.state().syncs_until_failure = Some(successes);
     }
 
-    /// Limits the bytes of all files together. A write that exceeds it writes what fits, then fails.
+    /// Limits the total size of all files. A write that would exceed the limit writes what fits and
+    /// then fails.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
     }
 
-    /// Turns one bit of a stored file. Nothing happens beyond its end.
+    /// Flips one bit of a file. Does nothing if the bit is past the end of the file.
     ///
     /// # Errors
-    /// There is no such file.
+    /// Returns an error if `path` is not an existing file.
     pub fn flip_bit(&self, path: &Path, bit: usize) -> io::Result<()> {
         lock(&*self.state().file(path)?).flip_bit(bit);
         Ok(())
     }
 
-    /// Lets every sync hang from now on.
+    /// Makes every sync block until [`release_syncs`](SimFs::release_syncs) is called.
     pub fn hold_syncs(&self) {
         self.state().held = true;
     }
 
-    /// Lets the hanging syncs go on, and later ones pass.
+    /// Unblocks all held syncs and stops holding new ones.
     pub fn release_syncs(&self) {
         self.state().held = false;
         self.disk.gate.notify_all();
     }
 
-    /// Returns once a sync hangs.
+    /// Blocks until at least one sync is being held.
     pub fn wait_for_held_sync(&self) {
         let state = self.state();
         let waited = self.disk.gate.wait_while(state, |state| state.syncs_waiting == 0);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Cuts the power during the operation that comes after `operations` more. From then on everything fails; only
-    /// [`crash`](SimFs::crash) is of use.
+    /// Lets `operations` more operations succeed, then cuts the power during the next one. After
+    /// that, every file system operation fails, and the test can call [`crash`](SimFs::crash) to
+    /// get the surviving state.
     pub fn cut_power_after(&self, operations: u64) {
         self.state().supply = Supply::CutAfter(operations);
     }
 
-    /// Operations so far that change something or sync.
+    /// Returns the number of mutating operations and syncs so far.
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// Syncs so far, of files and folders, failed ones included.
+    /// Returns the number of file and directory syncs so far, including failed ones.
     pub fn syncs(&self) -> u64 {
         self.state().syncs
     }
@@ -186,7 +195,7 @@ impl Disk {
         lock(&self.state)
     }
 
-    /// Counts a sync, waits while syncs are held, and says whether it succeeds.
+    /// Counts a sync, blocks while syncs are held, and returns an error if the sync is due to fail.
     fn pass_sync(&self) -> io::Result<()> {
         let mut state = self.state();
         if state.operate()? == Power::Failing {
@@ -212,7 +221,7 @@ impl Disk {
             state.syncs_waiting -= 1;
             state.check_power()?;
         }
-        if fails { Err(io::Error::other("the disk reports an error (injected)")) } else { Ok(()) }
+        if fails { Err(io::Error::other("injected disk error")) } else { Ok(()) }
     }
 }
 
@@ -275,7 +284,8 @@ impl State {
 
 impl NameChange {
     fn apply(&self, names: &mut BTreeMap<PathBuf, Entry>) {
-        // After a crash the old name may belong to something that was created there later.
+        // When replayed after a crash, the old path may refer to a different file. Only remove it
+        // if it is the same one.
         if let Some(from) = &self.from
             && names.get(from).is_some_and(|entry| entry.is(&self.entry))
         {
@@ -286,7 +296,7 @@ impl NameChange {
         }
     }
 
-    /// Whether a sync of `dir` makes it durable.
+    /// Returns true if syncing `dir` makes this change durable.
     fn belongs_to(&self, dir: &Path) -> bool {
         self.to.as_ref().or(self.from.as_ref()).is_some_and(|path| parent(path) == dir)
     }
@@ -415,14 +425,14 @@ impl Power {
 }
 
 fn power_is_off() -> io::Error {
-    io::Error::other("the power is off (injected)")
+    io::Error::other("injected power failure")
 }
 
 fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new(""))
 }
 
-/// The folders that are always there: `/` and the current one.
+/// Returns true for the directories that always exist: `/` and the current directory.
 fn is_root(dir: &Path) -> bool {
     dir == Path::new("") || dir == Path::new("/") || dir == Path::new(".")
 }
@@ -489,7 +499,7 @@ impl fmt::Debug for SimFile {
     }
 }
 
-/// A taken lock; frees it when dropped.
+/// A held file lock. Dropping it releases the lock.
 struct SimLock {
     disk: Arc<Disk>,
     path: PathBuf,

@@ -1,49 +1,49 @@
-//! What one simulated file holds: for its readers, for certain on the disk, and perhaps on the disk.
+//! The contents of a simulated file: what readers see, what is durable and what may be on disk.
 //!
-//! A sector (512 bytes) that was written and not yet synced has several contents that a crash may leave: the synced
-//! one, every one written since, or the front of one and the back of another. The length of the file likewise. A sync
-//! makes certain what was written before it began.
+//! After a crash, an unsynced 512-byte sector may hold its last synced contents, any contents
+//! written since, or a torn mix of two of those. The file length is similarly uncertain. A sync
+//! makes durable everything written before it began.
 //!
-//! A failed sync *forgets*: the pages count as clean afterwards, so that a later sync reports success without having
-//! written them. They stay uncertain until they are written anew. This is what Linux does.
+//! As on Linux, a failed sync marks its pages clean, so a later sync succeeds without writing them.
+//! Their on-disk state stays uncertain until they are rewritten.
 
 use std::{collections::BTreeMap, io};
 
 use crate::Rng;
 
-/// What a disk writes as a whole, and may tear.
+/// The size of a disk sector. A crash treats each sector independently and may tear it.
 pub(super) const SECTOR: usize = 512;
 
-/// Orders writes against syncs.
+/// A sequence number that orders writes relative to syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Moment(u64);
 
-/// A value since the last sync that covered it.
+/// An unsynced version of a sector or of the file length.
 #[derive(Clone, Debug)]
 struct Version<T> {
     written: Moment,
-    /// A sync that covered it has failed.
+    /// True if a sync that covered this version failed.
     forgotten: bool,
     value: T,
 }
 
-/// The content of a file.
+/// The state of a simulated file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
-    /// What readers see.
+    /// The current contents, as seen by readers.
     data: Vec<u8>,
-    /// What is on the disk for certain, filled up to whole sectors.
+    /// The durable contents, padded to a whole number of sectors.
     synced: Vec<u8>,
     synced_len: usize,
-    /// Contents of sectors that are perhaps on the disk, oldest first.
+    /// The unsynced versions of each sector, oldest first.
     sectors: BTreeMap<usize, Vec<Version<Vec<u8>>>>,
-    /// Lengths that are perhaps on the disk, oldest first.
+    /// The unsynced versions of the file length, oldest first.
     lens: Vec<Version<usize>>,
     changes: u64,
 }
 
 impl Image {
-    /// A file whose bytes are all on the disk.
+    /// Creates a file whose contents are fully durable.
     pub(super) fn synced(data: Vec<u8>) -> Image {
         let mut synced = data.clone();
         synced.resize(data.len().next_multiple_of(SECTOR), 0);
@@ -86,17 +86,18 @@ impl Image {
         }
         self.data.resize(len, 0);
         self.note_len();
-        // What was cut off must not come back when the file grows again.
+        // Record the truncated sectors as zeroed, so that their old data does not reappear when the
+        // file grows.
         self.note_sectors(len, old);
         Ok(())
     }
 
-    /// A sync begins: it will cover what was written until now.
+    /// Starts a sync. The returned sequence number identifies the writes that it covers.
     pub(super) fn begin_sync(&self) -> Moment {
         Moment(self.changes)
     }
 
-    /// The sync that began at `began` has succeeded.
+    /// Completes the sync that started at `began`, making the writes that it covers durable.
     pub(super) fn finish_sync(&mut self, began: Moment) {
         if let Some(len) = settle(&mut self.lens, began) {
             self.synced_len = len;
@@ -112,7 +113,8 @@ impl Image {
         });
     }
 
-    /// The sync that began at `began` has failed: nobody will try to write these sectors again.
+    /// Fails the sync that started at `began`. Later syncs will not persist the writes that it
+    /// covered.
     pub(super) fn fail_sync(&mut self, began: Moment) {
         for version in self.sectors.values_mut().flatten() {
             version.forgotten |= version.written <= began;
@@ -122,7 +124,7 @@ impl Image {
         }
     }
 
-    /// Turns one bit of what is stored, wherever it is stored.
+    /// Flips one bit in the current, durable and unsynced copies of the data.
     pub(super) fn flip_bit(&mut self, bit: usize) {
         let (byte, mask) = (bit / 8, 1_u8 << (bit % 8));
         let in_sector = byte % SECTOR;
@@ -133,7 +135,7 @@ impl Image {
         }
     }
 
-    /// What a crash may leave.
+    /// Returns random file contents that a crash could leave.
     pub(super) fn crash(&self, rng: &mut Rng) -> Vec<u8> {
         let fate = Fate::draw(rng);
         let len = self.crash_len(fate, rng);
@@ -169,7 +171,8 @@ impl Image {
         match fate {
             Fate::AllOld => first,
             Fate::AllNew => last,
-            // One call may grow a file in several steps, and a crash come between them.
+            // One write may extend a file in several steps, so a crash can leave an intermediate
+            // length.
             Fate::Mixed if rng.chance(0.3) => {
                 rng.range(first.min(last) as u64..=first.max(last) as u64) as usize
             }
@@ -182,7 +185,7 @@ impl Image {
         self.lens.push(Version { written, forgotten: false, value: self.data.len() });
     }
 
-    /// The bytes from `start` up to `end` have changed.
+    /// Records a new unsynced version of each sector that overlaps `start..end`.
     fn note_sectors(&mut self, start: usize, end: usize) {
         if start >= end {
             return;
@@ -206,8 +209,9 @@ impl Image {
     }
 }
 
-/// Removes the versions that a sync begun at `began` has made certain, or overtaken by something certain, and returns
-/// the certain one. A forgotten version stays uncertain, and with it everything before.
+/// Removes the versions covered by the sync that started at `began`, and returns the newest of
+/// them, which is now durable. If an earlier sync of that version failed, removes nothing and
+/// returns `None`.
 fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Moment) -> Option<T> {
     let covered = versions.iter().take_while(|version| version.written <= began).count();
     let newest = versions[..covered].last()?;
@@ -217,7 +221,8 @@ fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Moment) -> Option<T> 
     versions.drain(..covered).next_back().map(|version| version.value)
 }
 
-/// `front`, or sometimes its beginning and the rest of `back`; cut where the two differ, else nothing would show.
+/// Returns `front`, or sometimes a torn sector made of a prefix of `front` and the rest of `back`.
+/// The tear is placed where the two differ, so that it is observable.
 fn tear(front: &[u8], back: &[u8], rng: &mut Rng) -> Vec<u8> {
     let differs = |&i: &usize| front[i] != back[i];
     match ((0..SECTOR).find(differs), (0..SECTOR).rfind(differs)) {
@@ -229,14 +234,15 @@ fn tear(front: &[u8], back: &[u8], rng: &mut Rng) -> Vec<u8> {
     }
 }
 
-/// How a crash treats what was not synced. Drawn once per file, so that the pure cases are frequent.
+/// How a crash treats unsynced data. It is chosen once per file, so that the all-or-nothing cases
+/// are common.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fate {
-    /// Nothing reached the disk.
+    /// No unsynced data reached the disk.
     AllOld,
-    /// Everything did.
+    /// All unsynced data reached the disk.
     AllNew,
-    /// Each part on its own.
+    /// Each sector or directory change is decided independently.
     Mixed,
 }
 
@@ -268,11 +274,12 @@ mod tests {
         let began = image.begin_sync();
         image.write(b"two", 3).unwrap();
         image.finish_sync(began);
-        // "two" came after the sync began: perhaps there, perhaps zeros, perhaps torn, perhaps not in the length.
+        // "two" was written after the sync began. It may be intact, zeroed, torn or beyond the
+        // recovered length.
         let left = crashes(&image);
         assert!(left.iter().all(|data| data.starts_with(b"one") && data.len() <= 6), "{left:?}");
         for expected in [&b"one"[..], b"onetwo", b"one\0\0\0", b"onetw\0", b"onet"] {
-            assert!(left.contains(expected), "{expected:?} never came");
+            assert!(left.contains(expected), "no crash produced {expected:?}");
         }
     }
 
@@ -287,10 +294,11 @@ mod tests {
         );
         let first = |data: &Vec<u8>| (data[0], data[SECTOR - 1], data[SECTOR]);
         let kinds: BTreeSet<_> = left.iter().map(first).collect();
-        // First sector: all old, all new, torn either way; second sector independent of it.
+        // The first sector can be old, new or torn in either direction, independently of the
+        // second.
         for kind in [(b'a', b'a', b'b'), (b'b', b'b', b'a'), (b'b', b'a', b'a'), (b'a', b'b', b'b')]
         {
-            assert!(kinds.contains(&kind), "{kind:?} never came");
+            assert!(kinds.contains(&kind), "no crash produced {kind:?}");
         }
     }
 
@@ -302,7 +310,7 @@ mod tests {
         image.finish_sync(image.begin_sync());
         assert!(
             crashes(&image).contains(&b""[..]),
-            "a later success must not vouch for forgotten bytes"
+            "a later sync must not persist data from a failed sync"
         );
 
         image.write(b"kept", 0).unwrap();

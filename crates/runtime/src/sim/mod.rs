@@ -1,6 +1,7 @@
-//! A virtual world for tests and the simulator: a clock that somebody sets, and a disk that loses what was not synced.
+//! A simulated environment for tests and the simulator: a manually driven clock, and a file system
+//! that loses unsynced data in a crash.
 //!
-//! Everything is deterministic: the same calls with the same seeds give the same world.
+//! Both are deterministic. The same calls with the same seeds produce the same results.
 
 mod clock;
 mod fs;

@@ -1,7 +1,9 @@
-//! What every [`Fs`] does, checked on the machine's and on the simulated one alike; then what only the simulated one
-//! can show: crashes, full disks, failing and hanging syncs.
+//! Contract tests for [`Fs`], run against both the real and the simulated file system. Further
+//! tests cover the faults that only the simulated one supports: crashes, full disks, and failing or
+//! hanging syncs.
 //!
-//! The crash tests here are about names and whole files; `sim/image.rs` has those about sectors.
+//! The crash tests here cover directory entries and whole files. Sector-level tests are in
+//! `sim/image.rs`.
 
 use std::{
     collections::BTreeSet,
@@ -12,14 +14,14 @@ use std::{
 
 use runtime::{Fs, Rng, real::RealFs, sim::SimFs, task};
 
-/// Runs every check on both file systems, each in a folder of its own.
+/// Generates a test for each named function on both file systems. Each test gets its own directory.
 macro_rules! on_both {
     ($($name:ident),* $(,)?) => {
         mod real {
             $(#[test]
             fn $name() {
-                let folder = tempfile::tempdir().unwrap();
-                super::$name(&super::RealFs::new(), folder.path());
+                let temp_dir = tempfile::tempdir().unwrap();
+                super::$name(&super::RealFs::new(), temp_dir.path());
             })*
         }
         mod sim {
@@ -34,18 +36,18 @@ macro_rules! on_both {
 }
 
 on_both!(
-    bytes_come_back_from_where_they_were_written,
-    reading_beyond_the_end_is_an_error,
-    a_file_is_cut_and_grown_with_zeros,
-    two_handles_see_one_file,
-    opening_creates_but_only_in_a_folder_that_exists,
-    names_are_listed_in_order,
-    a_rename_replaces,
-    a_removed_file_lives_on_in_its_handles,
-    a_replaced_file_has_the_new_bytes_and_leaves_no_other,
-    a_lock_has_one_holder_and_names_it,
-    missing_things_are_missing,
-    folders_are_created_with_those_above,
+    reads_return_bytes_written_at_offset,
+    read_past_end_fails,
+    set_len_truncates_and_zero_extends,
+    handles_share_file_contents,
+    open_creates_file_only_in_existing_directory,
+    list_is_sorted_by_name,
+    rename_replaces_target,
+    removed_file_stays_open_in_handles,
+    replace_leaves_no_temporary_file,
+    lock_is_exclusive_and_records_holder,
+    missing_path_returns_not_found,
+    create_dir_all_creates_parents,
 );
 
 fn write(fs: &dyn Fs, path: &Path, bytes: &[u8]) {
@@ -58,7 +60,7 @@ fn kind<T>(result: io::Result<T>) -> Option<io::ErrorKind> {
     result.err().map(|error| error.kind())
 }
 
-fn bytes_come_back_from_where_they_were_written(fs: &dyn Fs, dir: &Path) {
+fn reads_return_bytes_written_at_offset(fs: &dyn Fs, dir: &Path) {
     let file = fs.open(&dir.join("file")).unwrap();
     assert!(file.is_empty().unwrap());
     file.write_all_at(b"world", 1000).unwrap();
@@ -71,14 +73,14 @@ fn bytes_come_back_from_where_they_were_written(fs: &dyn Fs, dir: &Path) {
     assert_eq!(file.len().unwrap(), 1005);
 }
 
-fn reading_beyond_the_end_is_an_error(fs: &dyn Fs, dir: &Path) {
+fn read_past_end_fails(fs: &dyn Fs, dir: &Path) {
     let file = fs.open(&dir.join("file")).unwrap();
     file.write_all_at(b"abc", 0).unwrap();
     assert_eq!(kind(file.read_exact_at(&mut [0; 4], 0)), Some(io::ErrorKind::UnexpectedEof));
     assert_eq!(kind(file.read_exact_at(&mut [0; 1], 100)), Some(io::ErrorKind::UnexpectedEof));
 }
 
-fn a_file_is_cut_and_grown_with_zeros(fs: &dyn Fs, dir: &Path) {
+fn set_len_truncates_and_zero_extends(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("file");
     write(fs, &path, b"abcdef");
     let file = fs.open(&path).unwrap();
@@ -87,21 +89,21 @@ fn a_file_is_cut_and_grown_with_zeros(fs: &dyn Fs, dir: &Path) {
     assert_eq!(fs.read(&path).unwrap().unwrap(), b"ab\0\0");
 }
 
-fn two_handles_see_one_file(fs: &dyn Fs, dir: &Path) {
+fn handles_share_file_contents(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("file");
     let (one, other) = (fs.open(&path).unwrap(), fs.open(&path).unwrap());
     one.write_all_at(b"x", 0).unwrap();
     assert_eq!(other.len().unwrap(), 1);
 }
 
-fn opening_creates_but_only_in_a_folder_that_exists(fs: &dyn Fs, dir: &Path) {
+fn open_creates_file_only_in_existing_directory(fs: &dyn Fs, dir: &Path) {
     fs.open(&dir.join("new")).unwrap();
     assert!(fs.exists(&dir.join("new")).unwrap());
     assert_eq!(kind(fs.open(&dir.join("nowhere/file"))), Some(io::ErrorKind::NotFound));
     assert_eq!(kind(fs.open(dir)), Some(io::ErrorKind::IsADirectory));
 }
 
-fn names_are_listed_in_order(fs: &dyn Fs, dir: &Path) {
+fn list_is_sorted_by_name(fs: &dyn Fs, dir: &Path) {
     for name in ["b", "LOG-10", "a", "LOG-9"] {
         fs.open(&dir.join(name)).unwrap();
     }
@@ -111,7 +113,7 @@ fn names_are_listed_in_order(fs: &dyn Fs, dir: &Path) {
     assert_eq!(fs.list(dir).unwrap(), names);
 }
 
-fn a_rename_replaces(fs: &dyn Fs, dir: &Path) {
+fn rename_replaces_target(fs: &dyn Fs, dir: &Path) {
     let (from, to) = (dir.join("from"), dir.join("to"));
     write(fs, &from, b"new");
     write(fs, &to, b"old and longer");
@@ -121,7 +123,7 @@ fn a_rename_replaces(fs: &dyn Fs, dir: &Path) {
     assert_eq!(fs.read(&from).unwrap(), None);
 }
 
-fn a_removed_file_lives_on_in_its_handles(fs: &dyn Fs, dir: &Path) {
+fn removed_file_stays_open_in_handles(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("file");
     write(fs, &path, b"old");
     let old = fs.open(&path).unwrap();
@@ -131,7 +133,7 @@ fn a_removed_file_lives_on_in_its_handles(fs: &dyn Fs, dir: &Path) {
     assert_eq!(old.len().unwrap(), 3);
 }
 
-fn a_replaced_file_has_the_new_bytes_and_leaves_no_other(fs: &dyn Fs, dir: &Path) {
+fn replace_leaves_no_temporary_file(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("FORMAT");
     write(fs, &dir.join("FORMAT.tmp"), b"left over by a crash, and longer");
     fs.replace(&path, b"one").unwrap();
@@ -140,11 +142,11 @@ fn a_replaced_file_has_the_new_bytes_and_leaves_no_other(fs: &dyn Fs, dir: &Path
     assert_eq!(fs.list(dir).unwrap(), [path]);
 }
 
-fn a_lock_has_one_holder_and_names_it(fs: &dyn Fs, dir: &Path) {
+fn lock_is_exclusive_and_records_holder(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("LOCK");
     write(fs, &path, b"something much longer than the line that names the holder of this lock\n");
-    let lock = fs.lock(&path).unwrap().expect("nobody holds it");
-    assert!(fs.lock(&path).unwrap().is_none(), "this process holds it");
+    let lock = fs.lock(&path).unwrap().expect("the lock should be free");
+    assert!(fs.lock(&path).unwrap().is_none(), "a second lock in the same process must fail");
     let holder = String::from_utf8(fs.read(&path).unwrap().unwrap()).unwrap();
     assert!(
         holder.starts_with("pid ") && holder.ends_with('\n') && holder.lines().count() == 1,
@@ -152,10 +154,10 @@ fn a_lock_has_one_holder_and_names_it(fs: &dyn Fs, dir: &Path) {
     );
     drop(lock);
     let again = fs.lock(&path).unwrap();
-    assert!(again.is_some(), "it was given back");
+    assert!(again.is_some(), "dropping the guard must release the lock");
 }
 
-fn missing_things_are_missing(fs: &dyn Fs, dir: &Path) {
+fn missing_path_returns_not_found(fs: &dyn Fs, dir: &Path) {
     let path = dir.join("nothing");
     assert!(!fs.exists(&path).unwrap());
     assert_eq!(fs.read(&path).unwrap(), None);
@@ -166,7 +168,7 @@ fn missing_things_are_missing(fs: &dyn Fs, dir: &Path) {
     assert_eq!(kind(fs.sync_dir(&path)), not_found);
 }
 
-fn folders_are_created_with_those_above(fs: &dyn Fs, dir: &Path) {
+fn create_dir_all_creates_parents(fs: &dyn Fs, dir: &Path) {
     fs.create_dir_all(&dir.join("a/b/c")).unwrap();
     fs.create_dir_all(&dir.join("a/b/c")).unwrap();
     assert_eq!(fs.list(&dir.join("a/b")).unwrap(), [dir.join("a/b/c")]);
@@ -176,10 +178,11 @@ fn folders_are_created_with_those_above(fs: &dyn Fs, dir: &Path) {
 
 #[test]
 fn a_lock_in_another_process_is_seen() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("LOCK");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("LOCK");
     let fs = RealFs::new();
-    // util-linux's flock takes the same lock; the shell says when it has it, and holds it until its input ends.
+    // The util-linux `flock` command takes the same kind of lock. Its shell prints a line once it
+    // has the lock, and holds it until stdin is closed.
     let mut holder = match std::process::Command::new("flock")
         .args([path.to_str().unwrap(), "-c", "echo held; read line"])
         .stdin(std::process::Stdio::piped())
@@ -187,17 +190,18 @@ fn a_lock_in_another_process_is_seen() {
         .spawn()
     {
         Ok(holder) => holder,
-        Err(error) => return eprintln!("skipped: no flock command here ({error})"),
+        Err(error) => return eprintln!("skipped: cannot run the flock command ({error})"),
     };
     let mut said = [0; 5];
     io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut said).unwrap();
-    assert!(fs.lock(&path).unwrap().is_none(), "another process holds it");
+    assert!(fs.lock(&path).unwrap().is_none(), "locking must fail while another process holds the lock");
     drop(holder.stdin.take());
     holder.wait().unwrap();
-    assert!(fs.lock(&path).unwrap().is_some(), "the other process is gone");
+    assert!(fs.lock(&path).unwrap().is_some(), "locking must succeed after the other process exits");
 }
 
-/// Crashes 500 times and says which files with which contents were left.
+/// Simulates 500 crashes and returns the distinct outcomes, each as a list of file names and
+/// contents.
 fn crashes(fs: &SimFs) -> BTreeSet<Vec<(String, String)>> {
     let mut rng = Rng::new(11);
     (0..500).map(|_| contents(&fs.crash(&mut rng))).collect()
@@ -216,7 +220,7 @@ fn files<const N: usize>(files: [(&str, &str); N]) -> Vec<(String, String)> {
     files.map(|(name, text)| (name.to_owned(), text.to_owned())).to_vec()
 }
 
-/// A disk with the folder `/d`, which survives everything.
+/// Returns a simulated file system with the durable directory `/d`.
 fn disk() -> SimFs {
     let fs = SimFs::new();
     fs.create_dir_all(Path::new("/d")).unwrap();
@@ -264,7 +268,7 @@ fn what_lies_in_a_lost_folder_is_lost() {
     fs.create_dir_all(Path::new("/d")).unwrap();
     write(&fs, Path::new("/d/a"), b"");
     fs.sync_dir(Path::new("/d")).unwrap();
-    assert_eq!(crashes(&fs), BTreeSet::from([files([]), files([("a", "")])]), "/ was not synced");
+    assert_eq!(crashes(&fs), BTreeSet::from([files([]), files([("a", "")])]), "the file may be lost because / was not synced");
 }
 
 #[test]
@@ -278,13 +282,13 @@ fn a_replaced_file_is_old_or_new_at_every_operation() {
         fs.cut_power_after(operations);
         let done = fs.replace(path, &[b'n'; 1500]).is_ok();
         for _ in 0..50 {
-            let left = fs.crash(&mut rng).read(path).unwrap().expect("the name is always there");
+            let left = fs.crash(&mut rng).read(path).unwrap().expect("the file must exist after any crash");
             assert!(
                 left == b"old" || left == [b'n'; 1500],
-                "cut after {operations}: {} bytes",
+                "power failure after {operations} operations left {} bytes",
                 left.len()
             );
-            assert!(!done || left.len() == 1500, "it was done, and is lost");
+            assert!(!done || left.len() == 1500, "a completed replace was lost");
             seen.insert(left);
         }
         if done {
@@ -329,7 +333,7 @@ fn an_injected_error_fails_one_sync_and_forgets() {
     fs.fail_sync(0);
     assert!(file.sync().is_err());
     file.sync().unwrap();
-    assert!(crashes(&fs).contains(&files([("a", "")])), "the second sync vouches for nothing");
+    assert!(crashes(&fs).contains(&files([("a", "")])), "a sync after a failed one must not make the data durable");
 }
 
 #[test]
@@ -344,14 +348,14 @@ fn a_held_sync_waits_and_covers_only_what_came_before() {
     let thread = task::spawn("sync", move || done.send(syncing.sync())).unwrap();
     fs.wait_for_held_sync();
     file.write_all_at(b"y", 1).unwrap();
-    assert!(crashes(&fs).contains(&files([("a", "")])), "a sync that hangs has done nothing");
+    assert!(crashes(&fs).contains(&files([("a", "")])), "a held sync must not make data durable");
     assert!(is_done.try_recv().is_err());
     fs.release_syncs();
     is_done.recv().unwrap().unwrap();
     thread.join().unwrap().unwrap();
     let left = crashes(&fs);
     assert!(left.iter().all(|files| files[0].1.starts_with('x')), "{left:?}");
-    assert!(left.contains(&files([("a", "x")])), "what came later is not covered");
+    assert!(left.contains(&files([("a", "x")])), "the sync must not cover later writes");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! All tests of the outside world's traits from outside the crate, in one program.
-#![expect(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+//! Integration tests for the runtime crate, built as a single binary.
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod fs_contract;
