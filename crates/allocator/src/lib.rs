@@ -1,6 +1,7 @@
-//! The allocator of the programs, and how it learns that memory is short.
+//! The global allocator of the tinykv binaries, and a hook that notifies it of memory pressure.
 //!
-//! A program has it by naming this crate. The library `tinykv` does not: a program that embeds it has its own allocator.
+//! A binary installs the allocator by linking this crate. The `tinykv` library does not link it, so
+//! an application that embeds the library keeps its own allocator.
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -10,7 +11,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Says whether memory is short. While it is, what is freed goes back to the system at once, which takes processor time.
+/// Notifies the allocator that memory pressure has started or ended. Under pressure, freed memory
+/// is returned to the OS immediately, which costs CPU time.
 #[cfg(all(feature = "mimalloc", not(feature = "jemalloc")))]
 pub fn memory_is_short(is_short: bool) {
     use std::ffi::{c_int, c_long};
@@ -19,11 +21,13 @@ pub fn memory_is_short(is_short: bool) {
         fn mi_option_set_default(option: c_int, value: c_long);
         fn mi_collect(force: bool);
     }
-    /// `mi_option_purge_delay`: for how many milliseconds freed memory is kept.
+    /// The ID of `mi_option_purge_delay`, which sets how many milliseconds mimalloc retains freed
+    /// memory.
     const PURGE_DELAY: c_int = 15;
-    /// mimalloc's own choice.
+    /// mimalloc's default purge delay.
     const USUALLY: c_long = 1000;
-    // SAFETY: any thread may call both at any time. A choice that the environment has made stays.
+    // SAFETY: both functions may be called from any thread at any time. `mi_option_set_default`
+    // does not override a value set through the environment.
     unsafe {
         mi_option_set_default(PURGE_DELAY, if is_short { 0 } else { USUALLY });
         if is_short {
@@ -32,6 +36,6 @@ pub fn memory_is_short(is_short: bool) {
     }
 }
 
-/// Says whether memory is short. Other allocators than mimalloc are not told.
+/// Does nothing, because only mimalloc reacts to memory pressure.
 #[cfg(any(feature = "jemalloc", not(feature = "mimalloc")))]
 pub fn memory_is_short(_: bool) {}
