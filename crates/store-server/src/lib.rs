@@ -1,13 +1,13 @@
-//! The server of a store: it puts `storage` and `raftstore` on the network.
+//! The store server, which exposes `storage` and `raftstore` over the network.
 //!
-//! | module | job |
+//! | Module | Responsibility |
 //! |---|---|
-//! | `node` | opens the data, then starts and stops everything else |
-//! | `service` | the gRPC services and the status port |
-//! | `kv` | one handler per key-value RPC, shared by the services |
+//! | `node` | Opens the data directory, and starts and stops all other components |
+//! | `service` | The gRPC services and the HTTP status server |
+//! | `kv` | One handler per key-value RPC, shared by the services |
 //! | `transport` | Raft messages and snapshots between stores |
-//! | `scheduler_client` | registration, heartbeats and operators |
-//! | `workers` | background tasks |
+//! | `scheduler_client` | Registration, heartbeats and operators |
+//! | `workers` | Background tasks |
 #![forbid(unsafe_code)]
 
 mod kv;

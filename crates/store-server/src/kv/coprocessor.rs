@@ -1,7 +1,9 @@
-//! The coprocessor over the wire: which data a plan sees, what it may spend, and where its errors go.
+//! The Coprocessor RPC. This module gives a plan access to a region's rows, enforces its resource
+//! limits and maps its errors to the response. The `coprocessor` crate executes the plan.
 //!
-//! What is computed is crate `coprocessor`'s. An answer has all of it or none: a region error, a lock or an error comes in its
-//! place. An error about a value, which MySQL has a number for, stands where rows would, and so the statement fails with it.
+//! Responses never contain partial results. A region error, a lock or any other error replaces the
+//! data. A value error that has a MySQL error code is returned inside the `SelectResponse`, so that
+//! the SQL statement fails with that code.
 
 use std::{pin::pin, sync::Arc};
 
@@ -19,11 +21,11 @@ use types::{Bytes, Code, KeyRange, Region, key};
 
 use super::{KvService, errors::Answer, reads::Allowed, txn::convert_txn::lock_to_proto};
 
-/// `Request.tp` of a plan, and of a request for statistics.
+/// The `Request.tp` values of DAG requests and analyze requests.
 const SELECT: i64 = 103;
 const ANALYZE: i64 = 104;
 
-/// What computes the answer to a request.
+/// A function that executes one type of coprocessor request.
 type Compute = fn(
     Bytes,
     &[KeyRange],
@@ -32,13 +34,13 @@ type Compute = fn(
 ) -> Result<Vec<u8>, coprocessor::Error>;
 
 impl KvService {
-    /// Computes on the rows of a region.
+    /// Executes a coprocessor request on the rows of a region.
     pub(crate) async fn coprocessor(&self, request: Request) -> Response {
         let compute = match request.tp {
             SELECT => coprocessor::select,
             ANALYZE => coprocessor::analyze,
             other => {
-                let what = format!("a coprocessor request of type {other} is not served");
+                let what = format!("unsupported coprocessor request type {other}");
                 return failed(with_remedy(&what, Code::Unsupported));
             }
         };
@@ -76,12 +78,13 @@ impl KvService {
             let mut rows = Rows { read, snapshot, keys, keyspace, cursor: None };
             match compute(plan.clone(), &ranges_to_read, &mut rows, &mut Spending(allowed)) {
                 Ok(data) => Ok(Ok(allowed.held().keep(data.into()))),
-                // What the storage makes of errors of the engine and of locks holds here as well.
+                // Pass engine and lock errors to the storage layer, which handles them as for any
+                // other read.
                 Err(coprocessor::Error::Read(error)) => Err(error),
                 Err(error) => Ok(Err(refused(error))),
             }
         };
-        // The data hold their memory themselves.
+        // The response data already carries its memory reservation.
         let (computed, _) = self.read_as_of(context, start_ts, wanted, read).await?;
         Ok(match computed {
             Ok(Ok(data)) => Response { data, ..Response::default() },
@@ -94,19 +97,20 @@ impl KvService {
     }
 }
 
-/// The ranges of a request, if none is empty.
+/// Checks that no range in a request is empty.
 fn check(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, Error> {
     match ranges.iter().find(|range| range.end <= range.start) {
         None => Ok(ranges),
         Some(KeyRange { start, end }) => Err(Error::InvalidRequest(format!(
-            "the range from {} to {} is empty",
+            "key range from {} to {} is empty",
             key::display(start),
             key::display(end)
         ))),
     }
 }
 
-/// The prefix that all ranges have in API mode v2, and the ranges without it: plans know nothing of keyspaces.
+/// Strips the API v2 keyspace prefix that all ranges share, because plans are not aware of
+/// keyspaces. Returns the prefix and the stripped ranges.
 fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRange>>), Error> {
     let first = ranges.first().map(|range| range.start.clone()).unwrap_or_default();
     let keyspace = first.slice_ref(storage::txn_keyspace(&first));
@@ -116,7 +120,7 @@ fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRa
     let within = |bound: &Bytes| {
         let rest = bound.strip_prefix(&keyspace[..]);
         rest.map(|rest| bound.slice_ref(rest)).ok_or_else(|| {
-            Error::InvalidRequest(format!("{} is in another keyspace", key::display(bound)))
+            Error::InvalidRequest(format!("key {} is outside the keyspace of the request's first range", key::display(bound)))
         })
     };
     let inner =
@@ -129,7 +133,7 @@ fn failed(other_error: String) -> Response {
     Response { other_error, ..Response::default() }
 }
 
-/// The answer to a request that could not be computed, for a reason of its own.
+/// Builds the response for a request that failed during plan execution.
 fn refused(error: coprocessor::Error) -> Response {
     let code = match error {
         coprocessor::Error::Value { code, message } => {
@@ -146,19 +150,19 @@ fn refused(error: coprocessor::Error) -> Response {
     failed(with_remedy(&error.to_string(), code))
 }
 
-/// The rows of a region at a moment.
+/// A source of rows that reads one region at a given timestamp.
 struct Rows<'a> {
     read: &'a Read<'a>,
     snapshot: &'a dyn Snapshot,
-    /// The user's keys that the region has.
+    /// The region's range, in user keys.
     keys: KeyRange,
-    /// What they have in front of those of the plan.
+    /// The keyspace prefix, which the plan's keys omit.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
 }
 
 impl Rows<'_> {
-    /// A key of the plan as the region has it.
+    /// Prepends the keyspace prefix to one of the plan's keys.
     fn whole(&self, key: &[u8]) -> Bytes {
         [&self.keyspace[..], key].concat().into()
     }
@@ -198,7 +202,7 @@ impl Source for Rows<'_> {
     }
 }
 
-/// What a request spends.
+/// Enforces a request's time and memory budget on plan execution.
 struct Spending<'a>(&'a Allowed<'a>);
 
 impl Allowance for Spending<'_> {

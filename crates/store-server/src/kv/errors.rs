@@ -1,10 +1,16 @@
-//! Every error of the inside, as the wire has it. The one place where this is decided.
+//! Maps internal errors to their wire representation. All such mappings are defined here.
 //!
-//! Region errors travel as `errorpb.Error` with both the typed field and a message. Raw commands have an `error`
-//! string, which clients treat as final; it carries the code and the remedy. Answers that have no such string carry
-//! one pair with an abort. An outcome of a raw command that is not known is `UndeterminedResult` inside BatchCommands, and the
-//! gRPC status UNAVAILABLE on a unary call, because clients count only transport errors as undetermined. One of a
-//! transactional command is `StaleCommand`, after which clients send it again and learn the outcome.
+//! Region errors are sent as `errorpb.Error`, with both the typed field and a message. Other errors
+//! of raw commands go into the `error` string, with their code and remedy, and clients do not retry
+//! them. Responses that have no `error` string carry a single pair with an abort error instead.
+//!
+//! An undetermined outcome is reported in one of three ways:
+//!
+//! - A raw command in BatchCommands returns `UndeterminedResult`.
+//! - A unary raw command returns the gRPC status UNAVAILABLE, because clients treat only transport
+//!   errors as undetermined.
+//! - A transactional command returns `StaleCommand`. The client then resends the command and learns
+//!   the outcome.
 
 use proto::{coprocessor, errorpb, kvrpcpb};
 use rpc::convert::{self, with_remedy};
@@ -12,12 +18,12 @@ use storage::Error;
 use tonic::Status;
 use types::{Code, RegionError, limits};
 
-/// An error as text for people: what failed, its code, and what to do.
+/// Formats an error as a human-readable message with its code and remedy.
 pub(crate) fn text(error: &Error) -> String {
     with_remedy(&error.to_string(), error.code())
 }
 
-/// A region error for the wire.
+/// Converts a region error to protobuf.
 pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
     let mut out = errorpb::Error {
         message: format!("{error} [{}]", error.code()),
@@ -66,7 +72,7 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
             out.raft_entry_too_large =
                 Some(errorpb::RaftEntryTooLarge { region_id: region.0, entry_size: *size });
         }
-        // No field says so; the message has the code.
+        // `errorpb.Error` has no field for this error. The message carries its code.
         RegionError::Invalid { .. } => {}
         RegionError::DiskFull { store, .. } => {
             let reason = error.to_string();
@@ -79,7 +85,7 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
     Box::new(out)
 }
 
-/// How an error is put into an answer: by the region error field, or as text.
+/// The wire form of an error: either a region error or a message string.
 enum Wire {
     Region(Box<errorpb::Error>),
     Text(String),
@@ -88,7 +94,8 @@ enum Wire {
 fn wire(error: &Error) -> Wire {
     match error {
         Error::Region(error) => Wire::Region(region_error(error)),
-        // Nothing was written, and the scheduler will be back: clients come again by themselves only after a region error.
+        // Nothing was written and the scheduler outage is temporary. Use a region error, because
+        // clients retry only those automatically.
         Error::KeyModeUnavailable { .. } => {
             let (reason, retry_after) = (text(error), limits::RETRY_STOPPED_AFTER);
             Wire::Region(region_error(&RegionError::ServerIsBusy { reason, retry_after }))
@@ -105,22 +112,23 @@ fn wire(error: &Error) -> Wire {
     }
 }
 
-/// Answers that can say why they are none.
+/// A response message that can carry an error.
 pub(crate) trait Answer: Default {
-    /// Puts `error` into the answer.
+    /// Stores `error` in the response.
     fn set_error(&mut self, error: &Error);
 
-    /// The region error that it carries, if any.
+    /// Returns the response's region error, if any.
     fn region_error(&self) -> Option<&errorpb::Error>;
 
-    /// An answer that only says why it is none.
+    /// Creates a response that contains only `error`.
     fn failed(error: &Error) -> Self {
         let mut answer = Self::default();
         answer.set_error(error);
         answer
     }
 
-    /// The answer as a unary call gives it.
+    /// Converts the response to the result of a unary call. An undetermined result becomes the gRPC
+    /// status UNAVAILABLE.
     fn into_unary(self) -> Result<tonic::Response<Self>, Status> {
         match self.region_error().and_then(|error| error.undetermined_result.as_ref()) {
             Some(result) => {
@@ -131,7 +139,7 @@ pub(crate) trait Answer: Default {
     }
 }
 
-/// Answers with `region_error` and `error` as text.
+/// Implements [`ErrorResponse`] for responses with a `region_error` field and an `error` string.
 macro_rules! answers_with_text {
     ($($answer:path),* $(,)?) => {$(
         impl Answer for $answer {
@@ -182,7 +190,7 @@ impl Answer for coprocessor::Response {
     }
 }
 
-/// It concerns no region: everything is text.
+/// PhysicalScanLock is not addressed to a region, so all errors go into the `error` string.
 impl Answer for kvrpcpb::PhysicalScanLockResponse {
     fn set_error(&mut self, error: &Error) {
         self.error = text(error);
@@ -193,7 +201,8 @@ impl Answer for kvrpcpb::PhysicalScanLockResponse {
     }
 }
 
-/// Answers with `region_error` and pairs, each of which may be an error.
+/// Implements [`ErrorResponse`] for responses with a `region_error` field and a list of pairs, each
+/// of which can carry an error.
 macro_rules! answers_with_pairs {
     ($($answer:path: $pairs:ident),* $(,)?) => {$(
         impl Answer for $answer {
@@ -220,12 +229,12 @@ answers_with_pairs!(
     kvrpcpb::RawBatchScanResponse: kvs,
 );
 
-/// Answers that can say that the state of a key is against the request.
+/// A response message that can carry a key error, such as a lock or a write conflict.
 pub(crate) trait KeyAnswer: Answer {
-    /// Puts `error` into the answer.
+    /// Stores `error` in the response.
     fn set_key_error(&mut self, error: kvrpcpb::KeyError);
 
-    /// An answer that only says so.
+    /// Creates a response that contains only the given key error.
     fn refused_by(error: txn::KeyError) -> Self {
         let mut answer = Self::default();
         answer.set_key_error(crate::kv::txn::convert_txn::key_error(error));
@@ -233,8 +242,12 @@ pub(crate) trait KeyAnswer: Answer {
     }
 }
 
-/// The region error of a transactional command. Done twice it changes nothing, and the second time says what the first came to:
-/// who does not know that is told to send it again. At `UndeterminedResult` clients give the transaction up.
+/// Replaces `UndeterminedResult` with `StaleCommand` in the region error of a transactional
+/// command.
+///
+/// Clients abandon the transaction on `UndeterminedResult`, but resend the command on
+/// `StaleCommand`. Resending is safe because transactional commands are idempotent, and the retry
+/// reports the outcome of the first attempt.
 fn repeatable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
     if let Some(unknown) = error.undetermined_result.take() {
         error.message = format!("{} [{}]", unknown.message, Code::Undetermined);
@@ -243,7 +256,8 @@ fn repeatable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
     error
 }
 
-/// Answers with `region_error` and one or several key errors; what is neither is an abort.
+/// Implements [`KeyErrorResponse`] for responses with a `region_error` field and one or more key
+/// errors. Any other error is reported as an abort.
 macro_rules! answers_with_key_errors {
     ($($answer:ident($self:ident, $error:ident) $set:expr;)*) => {$(
         impl KeyAnswer for kvrpcpb::$answer {
@@ -269,7 +283,8 @@ macro_rules! answers_with_key_errors {
     )*};
 }
 
-/// A whole request's error as the only pair of its answer: client-rust looks nowhere else.
+/// Wraps a request-level error as the response's only pair, because client-rust checks only the
+/// pairs for errors.
 fn only_pair(error: &kvrpcpb::KeyError) -> Vec<kvrpcpb::KvPair> {
     vec![kvrpcpb::KvPair { error: Some(Box::new(error.clone())), ..Default::default() }]
 }

@@ -1,7 +1,9 @@
-//! How well a store is, in its own opinion: clients that can choose between replicas read at others while one is slow.
+//! Health feedback, which reports the store's slow score to clients. Clients that use replica reads
+//! avoid a store while it is slow.
 //!
-//! What makes a store slow is its disk. So the score follows the part of the Raft log's syncs that took long, or did not come
-//! to an end while writes waited. One bad second does not make a slow store, and three do.
+//! The score measures disk latency. It follows the fraction of Raft log fsyncs that were slow. A
+//! second in which writes were waiting and no fsync completed counts as entirely slow. The score is
+//! smoothed, so one bad second does not mark the store as slow but three do.
 
 use std::{
     sync::{
@@ -15,27 +17,28 @@ use proto::kvrpcpb::HealthFeedback;
 use storage::{Statistics, Storage};
 use types::Histogram;
 
-/// How often clients are told without asking, and how much time there is between two looks at the disk.
+/// The interval at which feedback is pushed to clients, and the minimum interval between score
+/// updates.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first bucket of microseconds that is slow: from half a second on.
+/// The first bucket of the fsync latency histogram that counts as slow. It starts at about 500 ms.
 const SLOW: usize = 20;
 
-/// Well, and as slow as can be.
+/// The lowest (healthy) and highest (slowest) score.
 const SCORES: (u64, u64) = (1, 100);
 
-/// What a store says of itself. Clones share it.
+/// Produces a store's health feedback. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Feedback(Arc<Said>);
 
 #[derive(Debug)]
 struct Said {
-    /// The number of the last message.
+    /// The sequence number of the last feedback message.
     last: AtomicU64,
     disk: Mutex<Disk>,
 }
 
-/// What was seen of the disk.
+/// The disk statistics and slow score as of the last update.
 #[derive(Debug)]
 struct Disk {
     at: Duration,
@@ -44,15 +47,15 @@ struct Disk {
 }
 
 impl Feedback {
-    /// Of a store that was started so many seconds after 1970. Its messages are numbered from there on, so that those of an
-    /// earlier start come before them.
+    /// Creates the feedback state for a store that started at Unix time `started_s`. Sequence
+    /// numbers are derived from the start time, so they keep increasing across restarts.
     pub(crate) fn new(started_s: u64) -> Feedback {
         let disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
         let last = AtomicU64::new(started_s.saturating_mul(1000));
         Feedback(Arc::new(Said { last, disk: Mutex::new(disk) }))
     }
 
-    /// How `storage` is.
+    /// Returns the next feedback message for `storage`, updating the score if it is due.
     pub(crate) fn of(&self, storage: &Storage, now: Duration) -> HealthFeedback {
         let score = {
             let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
@@ -92,7 +95,8 @@ impl Disk {
 mod tests {
     use super::*;
 
-    /// The scores of a store whose syncs take so many milliseconds, second by second. `None`: there is none, and writes wait.
+    /// Returns the score after each second, given that second's fsync latencies in milliseconds.
+    /// `None` stands for a write that is waiting on a stalled fsync.
     fn scores(syncs: &[&[Option<u64>]]) -> Vec<u64> {
         let mut disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
         let mut seen = Statistics::default();
@@ -112,7 +116,7 @@ mod tests {
         assert_eq!((&slow, slow[0] < 80, 80 < slow[2]), (&stuck, true, true), "{slow:?}");
         let mut seconds: Vec<&[Option<u64>]> = vec![&[Some(900)]; 9];
         seconds.extend([&[] as &[_]; 9]);
-        assert_eq!(scores(&seconds)[17], 1, "and well again soon after");
+        assert_eq!(scores(&seconds)[17], 1, "the score should recover once the disk does");
         assert!(scores(&[&[Some(900), Some(1), Some(1), Some(1)][..]; 9])[8] < 30);
     }
 }

@@ -1,4 +1,5 @@
-//! How long requests took in this store, by method. Counted without locks, read by scrapes.
+//! Per-method request latency histograms. Requests update them without locking, and metrics scrapes
+//! read them.
 
 use std::{
     fmt,
@@ -18,7 +19,8 @@ use rpc::{
 use runtime::Clock;
 use types::Histogram;
 
-/// Microseconds by powers of two, up to a minute.
+/// The number of histogram buckets. Their bounds are powers of two in microseconds, up to about a
+/// minute.
 const BUCKETS: usize = 27;
 
 type Times = Histogram<BUCKETS>;
@@ -29,11 +31,11 @@ struct Counts {
     micros: AtomicU64,
 }
 
-/// The times of all methods. Clones share them.
+/// The latency histograms of all methods. Clones share the same histograms.
 #[derive(Clone)]
 pub(crate) struct RpcLatency {
     clock: Arc<dyn Clock>,
-    /// One for each method.
+    /// One histogram per method, indexed by `KvMethod`.
     methods: Arc<[Counts]>,
 }
 
@@ -42,8 +44,10 @@ impl RpcLatency {
         RpcLatency { clock, methods: KvMethod::ALL.iter().map(|_| Counts::default()).collect() }
     }
 
-    /// Runs a request of `method` and counts how long it took. The caller pins it: one that is handed over lies twice in its
-    /// caller's state, and is copied on the way.
+    /// Awaits `request` and records its latency under `method`.
+    ///
+    /// The caller pins the future. A future passed by value would be copied, and would take up
+    /// space twice in the caller's state machine.
     pub(crate) async fn timed<F: Future>(
         &self,
         method: KvMethod,
@@ -55,12 +59,14 @@ impl RpcLatency {
         answer
     }
 
-    /// When a request begins, for [`record`](RpcLatency::record).
+    /// Returns the current monotonic time, for use as the start time in
+    /// [`record`](RpcLatency::record).
     pub(crate) fn now(&self) -> Duration {
         self.clock.monotonic()
     }
 
-    /// Counts `requests` requests that were answered together and had begun at `began`.
+    /// Records the latency of `requests` requests that started at `start` and have just completed
+    /// together.
     pub(crate) fn record(&self, method: KvMethod, began: Duration, requests: u64) {
         let took = self.now().saturating_sub(began);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
@@ -90,7 +96,7 @@ impl Collector for RpcLatency {
         metrics::histograms(
             &mut encoder,
             "tinykv_rpc_seconds",
-            "Time from a request to its answer in the store, by method",
+            "Time the store took to handle a key-value RPC, by method",
             Scale::Micros,
             seen.iter().map(|(method, times)| (vec![("method", method.as_str())], times)),
         )?;
@@ -98,14 +104,14 @@ impl Collector for RpcLatency {
         metrics::histograms(
             &mut encoder,
             "tikv_grpc_msg_duration_seconds",
-            "The same under TiKV's names",
+            "Time the store took to handle a key-value RPC, by type (TiKV-compatible name for tinykv_rpc_seconds)",
             Scale::Micros,
             seen.iter().map(|(method, times)| (vec![("type", method.as_str())], *times)),
         )
     }
 }
 
-/// `KvGet` as `kv_get`.
+/// Converts a name such as `KvGet` to `kv_get`.
 fn snake_case(name: &str) -> String {
     let letters = name.chars().flat_map(|letter| {
         letter.is_ascii_uppercase().then_some('_').into_iter().chain([letter.to_ascii_lowercase()])
@@ -147,8 +153,8 @@ mod tests {
             "tikv_grpc_msg_duration_seconds_count{type=\"raw_get\"} 16",
             "tinykv_rpc_seconds_sum{method=\"RawPut\"} 2.000003",
         ] {
-            assert!(lines.contains(&line), "{line} is not in\n{}", lines.join("\n"));
+            assert!(lines.contains(&line), "missing line {line} in\n{}", lines.join("\n"));
         }
-        assert!(!text.contains("RawScan"), "methods that nobody called are left out");
+        assert!(!text.contains("RawScan"), "methods without requests should be omitted");
     }
 }

@@ -1,7 +1,8 @@
-//! The key-value service: one async function per RPC, from request to answer.
+//! The key-value service, with one async handler per RPC.
 //!
-//! Nothing here knows tonic. Unary calls, BatchCommands and the course's family are thin callers of these functions.
-//! Errors are part of the answers. On the paths of put and get.
+//! The handlers are independent of the gRPC framing. Unary calls, BatchCommands and the TinyKV
+//! course API are thin wrappers around them. Handlers report errors inside the response message
+//! instead of as a gRPC status. This module is on the hot path for reads and writes.
 
 mod coprocessor;
 pub(crate) mod errors;
@@ -49,7 +50,7 @@ use crate::{
     workers::{deadlock_detector::DeadlockDetector, mvcc_gc::learn_key_mode},
 };
 
-/// What a look at a key costs, in steps of cursors.
+/// The estimated cost of a point get, in cursor steps.
 pub(crate) const STEPS_OF_GET: usize = 4;
 
 /// The key-value service of one store.
@@ -64,11 +65,12 @@ pub(crate) struct KvService {
     detector: Option<DeadlockDetector>,
     channels: Arc<Channels>,
     guard: Arc<GuardState>,
-    /// The caller's limits, unless it may write every key.
+    /// The caller's access limits, or `None` if the caller may write every key.
     limits: Option<Limits>,
 }
 
-/// A [`KvService`] for one unary call. Only a caller with limits needs a copy.
+/// The [`KvService`] to use for one unary call. The service is only cloned if the caller has access
+/// limits.
 pub(crate) struct CallerService<'a> {
     shared: &'a KvService,
     limited: Option<Box<KvService>>,
@@ -83,9 +85,13 @@ impl Deref for CallerService<'_> {
 }
 
 impl KvService {
-    /// Serves `storage`; the ids of new regions come from `placement`. Callers count in `times` how long requests take.
-    /// Answers that tell of a split wait until it is not `unreported` any more. `reads` has the long ones; `feedback` says
-    /// how the store is.
+    /// Creates a service on top of `storage`.
+    ///
+    /// - `scheduler` allocates the IDs of new regions.
+    /// - `unreported` delays responses that mention a split until the scheduler knows about it.
+    /// - `latency` collects the request durations that callers of the service record.
+    /// - `reads` runs long reads in the read pool.
+    /// - `feedback` tracks the store's health.
     pub(crate) fn new(
         storage: Storage,
         placement: SchedulerClient,
@@ -108,17 +114,18 @@ impl KvService {
         }
     }
 
-    /// Has requests that wait for locks refused where they would wait in a circle.
+    /// Enables deadlock detection, which rejects a lock wait that would create a wait-for cycle.
     pub(crate) fn with_detector(self, detector: DeadlockDetector) -> KvService {
         KvService { detector: Some(detector), ..self }
     }
 
-    /// The service for a caller with `limits`. The gRPC layer checks the keys that a request names before it calls the service.
+    /// Returns a copy of the service for a caller with the given `limits`. The gRPC layer
+    /// authorizes the keys in a request before it calls the service.
     pub(crate) fn within(&self, limits: Limits) -> KvService {
         KvService { limits: Some(limits), ..self.clone() }
     }
 
-    /// The service for the caller that sent `request`.
+    /// Returns the service with the access limits of the caller that sent `request`.
     pub(crate) fn for_caller<Q>(&self, request: &tonic::Request<Q>) -> CallerService<'_> {
         let limited = Limits::of_request(request).map(|limits| Box::new(self.within(limits)));
         CallerService { shared: self, limited }
@@ -144,7 +151,8 @@ impl KvService {
         &self.guard
     }
 
-    /// Whether the caller may touch a key that he has not named.
+    /// Returns true if the caller may access `key`. Used for keys that the request did not list,
+    /// which the gRPC layer has not authorized.
     pub(crate) fn may_touch(&self, key: &[u8]) -> bool {
         self.limits().and_then(Limits::space).is_none_or(|space| space.has(key))
     }
@@ -173,18 +181,21 @@ impl KvService {
         &self.reads
     }
 
-    /// How the store is.
+    /// Returns the store's current health feedback.
     pub(crate) fn health(&self) -> HealthFeedback {
         self.feedback.of(&self.storage, self.times.now())
     }
 
-    /// One snapshot and one reading of the clock for a batch of point gets.
+    /// Returns a view for a batch of point gets, which share one snapshot and one clock reading.
     pub(crate) fn view(&self) -> Result<View, Error> {
         self.storage.view()
     }
 
-    /// RawGet on a view that the caller took after the request had arrived; `None`: the leader, or the scheduler, has to be
-    /// asked first, or there has to be room for a large value.
+    /// Serves a RawGet from `view`, which must have been taken after the request arrived.
+    ///
+    /// Returns `None` if the request has to wait for a ReadIndex, for the scheduler to learn of a
+    /// split, or for memory quota for a large value. The caller must then use
+    /// [`raw_get`](Self::raw_get).
     pub(crate) fn raw_get_in(
         &self,
         view: &View,
@@ -210,7 +221,8 @@ impl KvService {
                     turn_for(value.len()).await;
                     Ok(Some(value))
                 }
-                // There is no room for so large a value now.
+                // The memory quota cannot fit this value right now. Wait for quota and read it
+                // again.
                 None => {
                     let time = self.time_of(request.context.as_ref());
                     let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
@@ -252,7 +264,7 @@ impl KvService {
 
     pub(crate) async fn raw_batch_put(&self, request: RawBatchPutRequest) -> RawBatchPutResponse {
         let context = context(request.context.as_ref());
-        // Older clients send one time to live for all pairs.
+        // Older clients send a single TTL for all pairs.
         let ttls = if request.ttls.is_empty() && request.ttl > 0 {
             vec![request.ttl]
         } else {
@@ -375,7 +387,7 @@ impl KvService {
 
     pub(crate) async fn raw_checksum(&self, request: RawChecksumRequest) -> RawChecksumResponse {
         if request.algorithm != i32::from(ChecksumAlgorithm::Crc64Xor) {
-            let reason = format!("checksum algorithm {} is not known", request.algorithm);
+            let reason = format!("unknown checksum algorithm {}", request.algorithm);
             return RawChecksumResponse::failed(&Error::InvalidRequest(reason));
         }
         let context = context(request.context.as_ref());
@@ -395,12 +407,12 @@ impl KvService {
         }
     }
 
-    /// There are no coprocessor plug-ins: the answer is an error text, which is a complete answer.
+    /// Always responds with an error, because coprocessor plugins are not supported.
     pub(crate) async fn raw_coprocessor(
         &self,
         request: RawCoprocessorRequest,
     ) -> RawCoprocessorResponse {
-        let message = format!("no coprocessor plug-in \"{}\" is loaded", request.copr_name);
+        let message = format!("coprocessor plugin \"{}\" is not loaded", request.copr_name);
         RawCoprocessorResponse {
             error: rpc::convert::with_remedy(&message, Code::Unsupported),
             ..RawCoprocessorResponse::default()
@@ -414,9 +426,10 @@ impl KvService {
         if let Err(error) = self.storage.check_cluster(&context(request.context.as_ref())) {
             return UnsafeDestroyRangeResponse::failed(&error);
         }
-        // The bounds mean other stored keys where there are transactions.
+        // The key mode determines which stored keys the bounds refer to, because transactional keys
+        // are encoded.
         if let Err(error) = learn_key_mode(&self.storage, &self.placement).await {
-            // Its callers take a region error for success.
+            // Clients of this RPC treat a region error as success, so use the `error` field.
             let error = errors::text(&Error::KeyModeUnavailable { reason: error.to_string() });
             return UnsafeDestroyRangeResponse { error, ..Default::default() };
         }
@@ -426,8 +439,8 @@ impl KvService {
         )
     }
 
-    /// The result of `request`, held back as long as it tells of a split that the scheduler does not know. The caller pins it,
-    /// as for [`RpcLatency::timed`].
+    /// Awaits `request`. If it fails with `EpochNotMatch`, delays the error until the scheduler
+    /// knows the regions that it lists. The caller pins the future, as for [`RpcLatency::timed`].
     pub(crate) async fn known<T>(
         &self,
         request: Pin<&mut impl Future<Output = Result<T, Error>>>,
@@ -439,7 +452,7 @@ impl KvService {
         result
     }
 
-    /// How long a request may take.
+    /// Returns the timeout for a request: the server's limit, or the client's if that is shorter.
     pub(crate) fn time_of(&self, context: Option<&kvrpcpb::Context>) -> Duration {
         match context.map_or(0, |context| context.max_execution_duration_ms) {
             0 => self.reads.time_max(),
@@ -447,12 +460,14 @@ impl KvService {
         }
     }
 
-    /// A value that was read, with its memory. `None`: there is none for it now.
+    /// Charges `value` to the response memory quota until it is dropped. Returns `None` if the
+    /// quota cannot fit it right now.
     pub(crate) fn hold(&self, value: Bytes) -> Option<Bytes> {
         self.reads.memory().hold(value)
     }
 
-    /// Looks at a key on a fresh view, and if no lease covers it on one for which the leader was asked.
+    /// Runs a point read on a fresh view. If the leader lease has expired, retries it after a
+    /// ReadIndex.
     async fn look<T>(
         &self,
         context: &RequestContext,
@@ -467,8 +482,9 @@ impl KvService {
         self.known(pin!(looked)).await
     }
 
-    /// The same for a read that may be long, and takes `steps` of cursors at least: in the read pool, if it is. With
-    /// the memory of what was read.
+    /// Runs a potentially long read that costs at least `steps` cursor steps, using the read pool
+    /// if necessary. If the leader lease has expired, retries it after a ReadIndex. Returns the
+    /// result and its memory reservation.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         context: &RequestContext,
@@ -479,7 +495,8 @@ impl KvService {
         let read = Arc::new(read);
         let done = async {
             let (anew, storage) = (Arc::clone(&read), self.storage.clone());
-            // A moment for each attempt: who holds one while he waits holds in memory all that is written meanwhile.
+            // Take a new snapshot for each attempt. A snapshot held while waiting would keep all
+            // concurrent writes in memory.
             let attempt = move |allowed: &Allowed<'_>| {
                 let view = storage.view()?.metered(allowed.meter);
                 anew(&view)
@@ -496,8 +513,8 @@ impl KvService {
         self.known(pin!(done)).await
     }
 
-    /// Looks at the transactional records of a region that is led here, which takes `steps` of cursors at least: in the read
-    /// pool if there is much to pass.
+    /// Runs `read_fn` on the MVCC data of a region that this store leads. The read costs at least
+    /// `steps` cursor steps, and moves to the read pool if it is long.
     pub(crate) async fn look_at_records<T: Send + 'static>(
         &self,
         context: &RequestContext,
@@ -511,8 +528,8 @@ impl KvService {
         Ok(found)
     }
 
-    /// Locks of the user's keys in `range`, as far as they lie in the region, that `is_meant` wants; at most `limit`, and where
-    /// to go on.
+    /// Scans the part of the user key `range` that is inside the region for locks that match
+    /// `filter`. Returns at most `limit` locks, and the key to resume from.
     pub(crate) async fn locks(
         &self,
         context: &RequestContext,
@@ -528,21 +545,22 @@ impl KvService {
     }
 }
 
-/// Pairs as they travel. The last one has the memory of all with it.
+/// Converts pairs to protobuf, attaching the memory reservation to the last pair.
 fn pairs_to_proto((pairs, held): (Vec<KvPair>, Held)) -> Vec<kvrpcpb::KvPair> {
     let mut pairs: Vec<_> = pairs.into_iter().map(pair_to_proto).collect();
     held_by(&mut pairs, held);
     pairs
 }
 
-/// Has the memory of an answer held until its pairs are written out.
+/// Attaches a response's memory reservation to its last pair, so that the reservation is released
+/// once the pairs have been sent.
 pub(crate) fn held_by(pairs: &mut [kvrpcpb::KvPair], held: Held) {
     if let Some(last) = pairs.last_mut() {
         last.key = held.keep_with(std::mem::take(&mut last.key));
     }
 }
 
-/// The answer to a write that has nothing to say but that it was done.
+/// Builds the response to a write that returns no data.
 fn done<A: Answer>(result: Result<(), Error>) -> A {
     match result {
         Ok(()) => A::default(),

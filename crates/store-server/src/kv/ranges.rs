@@ -1,4 +1,4 @@
-//! What concerns ranges of keys and not single ones: RawDeleteRange, KvDeleteRange, SplitRegion.
+//! Handlers for the range operations RawDeleteRange, KvDeleteRange and SplitRegion.
 
 use std::pin::pin;
 
@@ -18,14 +18,15 @@ use types::{
 use super::{KvService, errors::Answer};
 use crate::scheduler_client::{SchedulerError, operators::split_children};
 
-/// Keys that one step of a deletion removes, and about how many changes it proposes at once.
+/// The number of keys that a range deletion reads per batch, and the approximate number of changes
+/// per Raft proposal.
 const DELETED_AT_ONCE: usize = 256;
 const CHANGES_AT_ONCE: usize = 2048;
-/// What it takes to find those keys in all column families.
+/// The cost of finding one batch of keys in all column families, in cursor steps.
 const STEPS_OF_KEYS: usize = 3 * DELETED_AT_ONCE;
 
 impl KvService {
-    /// Removes the raw keys of a range that lies in the region, a piece at a time.
+    /// Deletes the raw keys in a range within the region, one chunk at a time.
     pub(crate) async fn delete_raw_range(
         &self,
         request: RawDeleteRangeRequest,
@@ -33,7 +34,7 @@ impl KvService {
         let context = context(request.context.as_ref());
         let time = self.time_of(request.context.as_ref());
         let (mut start, end) = (request.start_key, request.end_key);
-        // A range that is refused loses none of its pieces.
+        // Validate the whole range first, so that a rejected request deletes nothing.
         self.storage().check_raw_delete_range(&context, &request.cf, &start, &end)?;
         let cut_from = |from: &Bytes| {
             let (cf, from, to) = (request.cf.clone(), from.clone(), end.clone());
@@ -42,7 +43,7 @@ impl KvService {
         let delete = |from, to| self.storage().raw_delete_range(&context, &request.cf, from, to);
         let mut cut = cut_from(&start).await?.0;
         while let Some(bound) = cut {
-            // The next cut is looked for while this piece waits for the disk.
+            // Find the end of the next chunk while this chunk is being written to disk.
             let (deleted, next) = join(delete(start, bound.clone()), cut_from(&bound)).await;
             deleted?;
             (start, cut) = (bound, next?.0);
@@ -50,8 +51,8 @@ impl KvService {
         delete(start, end).await
     }
 
-    /// Removes all transactional data of a range that lies in the region: every version, and locks. `notify_only` has nothing
-    /// to tell to anybody here.
+    /// Deletes all MVCC versions and locks in a range within the region. A `notify_only` request is
+    /// only validated, because there are no observers to notify.
     pub(crate) async fn kv_delete_range(&self, request: DeleteRangeRequest) -> DeleteRangeResponse {
         let context = context(request.context.as_ref());
         let range = KeyRange { start: request.start_key, end: request.end_key };
@@ -68,7 +69,8 @@ impl KvService {
         }
     }
 
-    /// A page of keys at a time. Returns what a key has against it.
+    /// Deletes the range one batch of keys at a time. Returns the message of the first key error,
+    /// if any.
     async fn delete_range(
         &self,
         context: &RequestContext,
@@ -94,7 +96,8 @@ impl KvService {
         }
     }
 
-    /// Cuts a region at keys that lie in it, and answers what has come of it. Its own first key is passed over.
+    /// Splits a region at the given keys and returns the resulting regions. A split key equal to
+    /// the region's start key is ignored.
     pub(crate) async fn split_region(&self, request: SplitRegionRequest) -> SplitRegionResponse {
         let context = context(request.context.as_ref());
         let keys = if request.split_keys.is_empty() {
@@ -103,7 +106,7 @@ impl KvService {
             request.split_keys
         };
         if keys.iter().any(Bytes::is_empty) {
-            let error = Error::InvalidRequest("an empty key is no key to split at".to_owned());
+            let error = Error::InvalidRequest("cannot split a region at an empty key".to_owned());
             return SplitRegionResponse::failed(&error);
         }
         if let Some(key) = keys.iter().find(|key| KEY_BYTES_MAX < key.len()) {
@@ -116,7 +119,8 @@ impl KvService {
         };
         match self.known(pin!(self.split(&context, keys))).await {
             Ok(regions) => {
-                // Whoever hears of the regions may ask the scheduler for them.
+                // A client that learns of the new regions may query the scheduler for them, so wait
+                // until they have been reported.
                 self.unreported().wait(&regions).await;
                 let regions: Vec<_> = regions.iter().map(convert::region_to_proto).collect();
                 let mut response = SplitRegionResponse::default();
@@ -129,11 +133,13 @@ impl KvService {
         }
     }
 
-    /// Whether this cluster may store keys unencoded. In other clusters no client could decode a region bound that is a plain key.
+    /// Returns true if this cluster may store unencoded keys. In any other cluster, clients could
+    /// not decode an unencoded region boundary.
     async fn may_hold_plain_keys(&self) -> Result<bool, Error> {
         let held = match (self.storage().ident().api, self.storage().key_mode()) {
             (ApiMode::V2, _) => return Ok(false),
-            // The first write may have gone to another store.
+            // This store has not learned the key mode, but a write to another store may have set
+            // it.
             (ApiMode::V1, None) => {
                 self.placement().cluster_state().await.map_err(postponed)?.key_mode
             }
@@ -152,7 +158,7 @@ impl KvService {
             return Ok(vec![region]);
         }
         if (SPLIT_REGIONS_MAX as usize) < keys.len() {
-            let reason = format!("a region is cut at {SPLIT_REGIONS_MAX} keys at most at once");
+            let reason = format!("too many split keys: at most {SPLIT_REGIONS_MAX} are allowed per request");
             return Err(Error::InvalidRequest(reason));
         }
         let children = split_children(self.placement(), &region, keys).await.map_err(postponed)?;
@@ -161,6 +167,6 @@ impl KvService {
 }
 
 fn postponed(error: SchedulerError) -> RegionError {
-    let reason = format!("the region can't be split now: {error}");
+    let reason = format!("cannot split the region right now: {error}");
     RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }
 }

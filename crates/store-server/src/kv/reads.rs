@@ -1,13 +1,16 @@
-//! Where reads run: on the thread of their connection while they are short, else in the read pool.
+//! Read scheduling. Short reads run inline on their connection's thread, and long reads run in the
+//! read pool.
 //!
-//! How long a read takes nobody knows before: a scan of ten keys may have to pass a million removed ones. So every read begins
-//! where its request arrived, and may do little there: a change of threads costs as much as some fifty pairs. What uses that up
-//! begins anew in the pool.
+//! The cost of a read is not known in advance: a scan for ten keys may have to skip a million
+//! tombstones. Switching threads costs about as much as reading fifty pairs, so a read starts
+//! inline with a small budget unless it is already known to exceed it. A read that exhausts the
+//! budget restarts in the pool.
 //!
-//! Nor does anybody know how large its answer gets. All answers share one memory ([`MemoryQuota`]): a read that finds
-//! no room there gives up what it has, waits, and begins anew with room for more.
+//! The size of a response is not known in advance either. All responses share one [`MemoryQuota`].
+//! A read that cannot reserve enough memory releases its reservation, waits for a larger one and
+//! restarts.
 //!
-//! In the pool a read ends when nobody waits for its answer any more, and when it has taken too long.
+//! A read in the pool is aborted when its client cancels the request or its deadline passes.
 
 use std::{
     sync::{Arc, Weak},
@@ -24,13 +27,14 @@ use storage::Error;
 use tokio::sync::oneshot;
 use types::{RegionError, limits};
 
-/// Steps of cursors between two questions whether to go on: about a quarter of a millisecond.
+/// The number of cursor steps between checks for cancellation and timeout. This takes about 250 µs.
 const STEPS_AT_ONCE: u64 = 1024;
 
-/// Answers of so many bytes are written out where they hold up nobody.
+/// Responses of at least this many bytes are sent from the large-request pool, so that they do not
+/// delay other requests.
 const LARGE_ANSWER: usize = 64 << 10;
 
-/// The reads of one store. Clones are the same.
+/// Schedules the reads of one store. Clones share the pool and the memory quota.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     pool: Pool,
@@ -39,19 +43,20 @@ pub(crate) struct Reads {
     memory: MemoryQuota,
 }
 
-/// What a read may do.
+/// The time and memory budget of one read attempt.
 pub(crate) struct Allowed<'a> {
-    /// Counts what it does with the data, and what it keeps of them.
+    /// Counts the read's cursor steps and the bytes that it retains.
     pub(crate) meter: &'a Arc<Meter>,
     goes_on: &'a dyn Fn() -> bool,
     growth: &'a Growth,
 }
 
 impl Allowed<'_> {
-    /// Whether it may go on, and hold `bytes` in all. For work that is none with the data.
+    /// Checks that the read may continue and grows its memory reservation to a total of `bytes`.
+    /// Used for computation that does not go through the meter.
     ///
     /// # Errors
-    /// It may not, and returns this error.
+    /// Returns `Interrupted` if the read must stop. The read must propagate this error.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), engine::Error> {
         if (self.goes_on)() && self.growth.grow(bytes) {
             Ok(())
@@ -60,13 +65,13 @@ impl Allowed<'_> {
         }
     }
 
-    /// What is held for the answer, once that is complete.
+    /// Takes the memory reservation of the completed response.
     pub(crate) fn held(&self) -> Held {
         self.growth.end()
     }
 }
 
-/// Who is asked in the pool whether a read may go on.
+/// Decides whether a read in the pool may continue.
 #[derive(Clone, Debug)]
 struct Patience {
     turn: Arc<Turn>,
@@ -80,7 +85,7 @@ impl Patience {
         !self.is_alone() && !self.is_over() && self.turn.goes_on()
     }
 
-    /// Whether nobody waits for the answer any more.
+    /// Returns true if the client is no longer waiting for the response.
     fn is_alone(&self) -> bool {
         self.client.strong_count() == 0
     }
@@ -90,16 +95,17 @@ impl Patience {
     }
 }
 
-/// How a read in the pool ended.
+/// The outcome of running a read in the pool.
 enum Ran<T, R> {
-    /// It is over.
+    /// The read succeeded or failed.
     Done(Result<T, Error>),
-    /// It had no room for its answer; here it is, to begin anew.
+    /// The read exceeded its memory reservation. The closure is returned so that it can be
+    /// restarted.
     Lacks(R),
 }
 
 impl Reads {
-    /// Reads that take `time_max` at most, in `pool` if they are long.
+    /// Creates a read scheduler that runs long reads in `pool` and limits each read to `timeout`.
     pub(crate) fn new(
         pool: Pool,
         clock: Arc<dyn Clock>,
@@ -109,12 +115,12 @@ impl Reads {
         Reads { pool, clock, time_max, memory }
     }
 
-    /// How long a read may take.
+    /// Returns the maximum duration of a read.
     pub(crate) fn time_max(&self) -> Duration {
         self.time_max
     }
 
-    /// The memory that answers share.
+    /// Returns the memory quota that all responses share.
     pub(crate) fn memory(&self) -> &MemoryQuota {
         &self.memory
     }
@@ -123,16 +129,17 @@ impl Reads {
         self.pool.statistics()
     }
 
-    /// Ends all reads. Blocks.
+    /// Stops the read pool and aborts its reads. Blocks until the pool has stopped.
     pub(crate) fn stop(&self) {
         self.pool.stop();
     }
 
-    /// Carries out `read`, which takes `steps` of cursors at least, and returns what is held for the answer. It may be called
-    /// several times.
+    /// Runs `read`, which costs at least `steps` cursor steps, and returns its result with the
+    /// response's memory reservation. `read` may be called several times.
     ///
     /// # Errors
-    /// Those of `read`; it takes longer than `time_max`, or finds no room in that time; too many others wait.
+    /// Returns any error from `read`. Also fails if the read exceeds `timeout`, if it cannot
+    /// reserve memory within that time, or if the pool's queue is full.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         steps: usize,
@@ -155,7 +162,8 @@ impl Reads {
         let ends = self.ends_after(time_max);
         loop {
             if let Some(bytes) = growth.lacks() {
-                // Whoever waits holds nothing.
+                // Release the reservation before waiting, so that waiting reads cannot block each
+                // other.
                 drop(growth.end());
                 growth = Growth::new(self.room_for(bytes, ends).await?);
             }
@@ -166,15 +174,17 @@ impl Reads {
         }
     }
 
-    /// Until when a read may go on that takes `time_max` at most and begins now.
+    /// Returns the deadline of a read that starts now with the given `timeout`.
     pub(crate) fn ends_after(&self, time_max: Duration) -> Duration {
         self.clock.monotonic() + time_max
     }
 
-    /// Waits for the memory of an answer that had come to `bytes` and was given up ([`MemoryQuota::wait`]).
+    /// Waits for a new reservation for a response that was abandoned after growing to `bytes` (see
+    /// [`MemoryQuota::wait`]).
     ///
     /// # Errors
-    /// There was none until the read had to end, or there never will be.
+    /// Returns an error if the deadline passes first, or if the response can never fit in the
+    /// quota.
     pub(crate) async fn room_for(&self, bytes: usize, ends: Duration) -> Result<Held, Error> {
         let left = ends.saturating_sub(self.clock.monotonic());
         let waited = tokio::time::timeout(left, self.memory.wait(bytes)).await;
@@ -193,7 +203,7 @@ impl Reads {
     {
         let (answer, answered) = oneshot::channel();
         let mut begun = Some((read, answer));
-        // Dropped together with this future.
+        // Dropped together with this future, which tells the pool that the request was cancelled.
         let waits = Arc::new(());
         let (client, clock) = (Arc::downgrade(&waits), Arc::clone(&self.clock));
         let growth = growth.clone();
@@ -218,7 +228,7 @@ impl Reads {
                 },
                 result => Ran::Done(result),
             };
-            // Nobody may want it any more.
+            // The request may have been cancelled.
             let _ = answer.send(ran);
             Outcome::Done
         };
@@ -229,7 +239,7 @@ impl Reads {
             Ok(ran) => Ok(ran),
             Err(_) if self.pool.is_stopped() => Err(self.busy("the store is stopping")),
             Err(_) => {
-                let what = "a bug ended the request; the store's log has its message";
+                let what = "internal error: the read panicked, see the store's log for details";
                 Err(Error::InvalidRequest(what.to_owned()))
             }
         }
@@ -241,17 +251,18 @@ impl Reads {
         } else {
             limits::RETRY_READS_AFTER
         };
-        RegionError::ServerIsBusy { reason: format!("reads: {why}"), retry_after }.into()
+        RegionError::ServerIsBusy { reason: format!("read pool: {why}"), retry_after }.into()
     }
 }
 
-/// What was read, with what is held for it. To make a large answer of it takes long.
+/// Pairs a read's result with its memory reservation. A large result first moves the task to the
+/// large-request pool, because encoding it is slow.
 async fn ended<T>(result: Result<T, Error>, held: Held) -> Result<(T, Held), Error> {
     turn_for(held.bytes()).await;
     result.map(|found| (found, held))
 }
 
-/// Waits until there is time to send so many bytes.
+/// Moves the task to the large-request pool if a response of `bytes` bytes counts as large.
 pub(crate) async fn turn_for(bytes: usize) {
     if LARGE_ANSWER <= bytes {
         runtime::aside::turn().await;
@@ -260,6 +271,6 @@ pub(crate) async fn turn_for(bytes: usize) {
 
 fn took_too_long(time_max: Duration) -> Error {
     Error::InvalidRequest(format!(
-        "the request took longer than {time_max:?}: ask for less at once"
+        "request took longer than {time_max:?}: request less data at a time"
     ))
 }

@@ -1,4 +1,4 @@
-//! The data of a store: its folder, engine, Raft log and snapshots, and who it is.
+//! Opens a store's persistent state: its data directory, identity, engine, Raft log and snapshots.
 
 use std::{
     path::{Path, PathBuf},
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::scheduler_client::{ClusterState, SchedulerClient};
 
-/// Everything that a store keeps.
+/// The persistent state of a store.
 #[derive(Debug)]
 pub(crate) struct StoreData {
     pub(crate) ident: StoreIdent,
@@ -32,15 +32,17 @@ pub(crate) struct StoreData {
     pub(crate) log: RaftLog,
     pub(crate) log_writer: RaftLogWriter,
     pub(crate) snapshots: Snapshots,
-    /// Locked as long as this lives. `None`: nothing is kept.
+    /// Holds the data directory lock. `None` for an in-memory store.
     pub(crate) dir: Option<DataDir>,
 }
 
 impl StoreData {
-    /// Opens the data of a store, making it somebody if it is new: the first store of the cluster, or one more.
+    /// Opens the store's data. A new store is first assigned an identity, either as the cluster's
+    /// first store or as an additional one.
     ///
     /// # Errors
-    /// The folder is in use, damaged, of a newer format, or of something else; the scheduler gives no ids.
+    /// Returns an error if the directory is locked, is corrupt, has a newer format, or belongs to
+    /// another cluster or role. Also fails if the scheduler cannot allocate IDs.
     pub(crate) async fn open(
         config: &Arc<Config>,
         nth: usize,
@@ -60,13 +62,13 @@ impl StoreData {
             (true, SyncMode::Always) => match config.raftstore.test_sync_delay {
                 Duration::ZERO => process.fs.clone(),
                 delay => {
-                    tracing::warn!(?delay, "syncs are delayed: raftstore.test-sync-delay");
+                    tracing::warn!(?delay, "fsyncs are artificially delayed by raftstore.test-sync-delay");
                     Arc::new(SyncedFs { fs: process.fs.clone(), syncs: Syncs::Late(delay) })
                 }
             },
         };
         let cache_bytes = bytes(config.memory.raft_log());
-        // Reads what the log has: seconds, after a long life.
+        // Opening the Raft log reads its contents, which can take seconds on a long-running store.
         let (log, log_writer, snapshots) = blocking(move || {
             if !keeps {
                 fs.create_dir_all(&path).map_err(|error| io(&path, error))?;
@@ -91,10 +93,12 @@ fn store_dir(config: &Config, nth: usize) -> PathBuf {
     config.node.data_dir.join(format!("store-{}", nth + 1))
 }
 
-/// The state of the cluster that store `nth` is about to join. The first store of an empty cluster chooses the API mode here.
+/// Returns the state of the cluster that store `nth` is about to join. The first store of an empty
+/// cluster chooses the API mode here.
 ///
 /// # Errors
-/// The scheduler does not respond, or the store was given another API mode than the cluster has.
+/// Returns an error if the scheduler does not respond, or if the store's configured API mode
+/// differs from the cluster's.
 pub(crate) async fn agree_on_api_mode(
     config: &Config,
     nth: usize,
@@ -107,7 +111,8 @@ pub(crate) async fn agree_on_api_mode(
         let found =
             blocking(move || Ok::<_, StartError>(data_dir::look(&*fs, &path).ok().flatten()));
         if found.await?.is_some_and(|found| found.cluster_id != cluster.cluster_id) {
-            // A store of another cluster must not choose this one's mode. Opening its directory reports the mismatch.
+            // A store from another cluster must not choose this cluster's API mode. The mismatch is
+            // reported later, when its directory is opened.
             return Ok(cluster);
         }
     }
@@ -118,7 +123,7 @@ pub(crate) async fn agree_on_api_mode(
     let api = cluster.api;
     if api != wanted && process.api_source != ApiModeSource::Cluster {
         let message = format!(
-            "the cluster was created with storage.api = \"{api}\", this store is started with \"{wanted}\""
+            "the cluster was created with storage.api = \"{api}\", but this store is configured with \"{wanted}\""
         );
         let remedy = format!(
             "to join this cluster, remove storage.api (or TiKV's storage.api-version and storage.enable-ttl) from the store's \
@@ -131,22 +136,25 @@ pub(crate) async fn agree_on_api_mode(
 
 fn io(path: &Path, error: std::io::Error) -> raftstore::Error {
     raftstore::Error::Engine(engine::Error::Io {
-        operation: "creation of a folder",
+        operation: "create directory",
         path: path.to_owned(),
         source: Arc::new(error),
     })
 }
 
-/// Larger memtables only cost: every step of a search in them misses the processor's caches.
+/// The maximum memtable size. Larger memtables are slower, because every step of a lookup misses
+/// the CPU caches.
 const MEMTABLE_BYTES_MAX: u64 = 32 << 20;
 
-/// What is in memory needs as much of the disk twice, in journal and table: a small disk has small memtables, of a share of it.
+/// A memtable is limited to 1/64 of the disk's capacity. Its data takes up disk space twice, in the
+/// WAL and in the flushed SST, so a small disk needs small memtables.
 const MEMTABLES_PER_DISK: u64 = 64;
 const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
 
-/// Bytes of a memtable, for a limit in memory and a disk of `capacity` bytes; 0: not known.
+/// Returns the memtable size for a memory budget of `memory_bytes` and a disk of `capacity` bytes.
+/// A capacity of 0 means unknown.
 fn memtable_bytes(in_memory: u64, capacity: u64) -> u64 {
-    // Each may be there twice: one that is filled, and one that is on its way down.
+    // Each memtable can exist twice: one that is being filled and one that is being flushed.
     let most = (in_memory / 4).min(MEMTABLE_BYTES_MAX);
     match capacity / MEMTABLES_PER_DISK {
         0 => most,
@@ -154,7 +162,7 @@ fn memtable_bytes(in_memory: u64, capacity: u64) -> u64 {
     }
 }
 
-/// Opens the engine and says who the store is, making it somebody if it is new.
+/// Opens the engine and loads the store's identity, creating the identity if the store is new.
 async fn open_engine(
     config: &Arc<Config>,
     process: &Process,
@@ -174,7 +182,7 @@ async fn open_engine(
         let ident = new_identity(&*engine, placement, cluster).await?;
         return Ok((engine, ident, None));
     }
-    // Opening recovers a journal: seconds, after a crash.
+    // Opening the engine replays its WAL, which can take seconds after a crash.
     let (fs, engine_path) = (process.fs.clone(), path.join("engine"));
     let (locked, engine) = blocking(move || {
         let locked = LockedDir::lock(fs, &path)?;
@@ -184,7 +192,7 @@ async fn open_engine(
     if locked.is_new() {
         let ident = identity_for_new_dir(&*engine, placement, cluster, locked.path()).await?;
         let owner = Owner::Store { id: ident.store_id, engine: kind };
-        // Last: a folder with this file is complete.
+        // Write the FORMAT file last, because it marks the directory as fully initialized.
         let identity = Identity { cluster_id: ident.cluster_id, api_mode: ident.api, owner };
         let dir = blocking(move || locked.create(identity)).await?;
         return Ok((engine, ident, Some(dir)));
@@ -197,14 +205,15 @@ async fn open_engine(
     let dir = blocking(move || locked.open(&expected)).await?;
     let Some(found) = identity::load(&*engine)? else {
         let message =
-            format!("{} says that it is complete, but its engine is empty", dir.path().display());
+            format!("data directory {} is marked as initialized, but its engine is empty", dir.path().display());
         return Err(StartError::new(Code::Corrupt, message));
     };
     Ok((engine, found.ident, Some(dir)))
 }
 
-/// Makes an empty engine a store of the cluster, durably. The first store begins with the first regions; others begin
-/// with none, and are given replicas by the scheduler.
+/// Allocates an identity for a new store and persists it in the empty engine. The cluster's first
+/// store also creates the initial regions. Other stores start empty and receive replicas from the
+/// scheduler.
 async fn new_identity(
     engine: &dyn Engine,
     placement: &SchedulerClient,
@@ -226,25 +235,26 @@ async fn new_identity(
     Ok(ident)
 }
 
-/// The options of an engine on a disk of `capacity` bytes.
+/// Returns the engine options for a disk of `capacity` bytes.
 fn engine_options(config: &Config, capacity: u64) -> engine::Options {
     let memtable_bytes = memtable_bytes(config.memory.memtables().0, capacity);
     engine::Options {
         cache_bytes: config.memory.block_cache(config.node.stores).0,
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
         memtable_bytes,
-        // As much is in the trees of writes that wait for each other.
+        // The other half of the budget is used by the write buffers.
         memtables_bytes: config.memory.memtables().0 / 2,
         table_bytes: config.memory.table().0,
         worker_threads: config.memory.merges(),
-        // The Raft log repeats what a crash takes.
+        // Buffered writes are lost in a crash, which is safe because they are replayed from the
+        // Raft log.
         write_buffer_bytes: memtable_bytes,
         table_bytes_per_second: config.rocksdb.rate_bytes_per_sec.0,
         ..engine::Options::default()
     }
 }
 
-/// The identity of a store whose directory has no FORMAT file.
+/// Returns the identity of a store whose directory has no FORMAT file.
 async fn identity_for_new_dir(
     engine: &dyn Engine,
     placement: &SchedulerClient,
@@ -252,8 +262,8 @@ async fn identity_for_new_dir(
     dir: &Path,
 ) -> Result<StoreIdent, StartError> {
     Ok(match identity::load(engine)? {
-        // A creation that was cut short just before its last step, or FORMAT was removed: never begin again over
-        // what may be data.
+        // Either initialization was interrupted just before its last step, or the FORMAT file was
+        // removed. Never reinitialize an engine that may contain data.
         Some(found)
             if found.ident.cluster_id == cluster.cluster_id && found.ident.api == cluster.api =>
         {
@@ -280,7 +290,7 @@ mod tests {
     fn memtables_are_small_on_a_small_disk() {
         const MIB: u64 = 1 << 20;
         let of = |in_memory: u64, disk: u64| memtable_bytes(in_memory * MIB, disk * MIB) / MIB;
-        assert_eq!(of(1024, 0), 32, "who does not say has room");
+        assert_eq!(of(1024, 0), 32, "unknown disk capacity should not limit the size");
         assert_eq!(of(1024, 100_000), 32);
         assert_eq!(of(64, 100_000), 16);
         assert_eq!(of(1024, 512), 8);

@@ -1,8 +1,9 @@
-//! What is free on the disk of a store, and for whom.
+//! Tracks a store's free disk space and decides which writes it can accept.
 //!
-//! The engine needs a part of it for its own work ([`Engine::headroom`]): merges write their output before their input goes.
-//! Of the rest, writes that bring new data leave `limits::DISK_RESERVE_BYTES`, and those that end transactions or delete
-//! leave `limits::DISK_LAST_RESERVE_BYTES`.
+//! The engine reserves some free space for itself ([`Engine::headroom`]), because a compaction
+//! writes its output before it deletes its input. Writes that add data must leave
+//! `limits::DISK_RESERVE_BYTES` free on top of that headroom. Deletions and writes that finish a
+//! transaction only have to leave `limits::DISK_LAST_RESERVE_BYTES` free.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,14 +16,17 @@ use types::limits;
 
 pub(crate) use runtime::real::disk_space as space;
 
-/// With more free than this no engine is asked what it needs: it is less.
+/// An upper bound on any engine's headroom. With more free space than this, the engine is not
+/// queried.
 const HEADROOM_MAX: u64 = 4 << 30;
 
-/// By how much there must be more before a store goes on that has stopped.
+/// The extra free space required before a store resumes accepting writes. This prevents flapping at
+/// a threshold.
 const SLACK: u64 = limits::DISK_RESERVE_BYTES / 8;
 
-/// Tells what the disk under `path` has room for, logs when that changes, and has the engine free what it can while it is
-/// little. A machine that does not say has room.
+/// Returns a callback that checks the free space on the disk that holds `path`. The callback logs
+/// level changes, and asks the engine to reclaim space while space is low. A disk of unknown
+/// capacity is assumed to have enough space.
 pub(crate) fn watched(path: PathBuf, engine: Arc<dyn Engine>) -> LookAtDisk {
     let last = Mutex::new(DiskRoom::default());
     Arc::new(move || {
@@ -39,13 +43,13 @@ pub(crate) fn watched(path: PathBuf, engine: Arc<dyn Engine>) -> LookAtDisk {
         if room != *last {
             let path = path.display();
             match room {
-                DiskRoom::Enough => tracing::info!(%path, available, "the disk has room again"),
+                DiskRoom::Enough => tracing::info!(%path, available, "disk space recovered, accepting writes"),
                 DiskRoom::Little => tracing::warn!(
                     %path, available, headroom,
-                    "the disk is almost full: only deletions and the ends of transactions are taken"
+                    "disk almost full, accepting only deletions, commits and rollbacks"
                 ),
                 DiskRoom::None => {
-                    tracing::warn!(%path, available, "the disk is full: writes are refused")
+                    tracing::warn!(%path, available, "disk full, rejecting writes")
                 }
             }
             *last = room;
@@ -54,7 +58,7 @@ pub(crate) fn watched(path: PathBuf, engine: Arc<dyn Engine>) -> LookAtDisk {
     })
 }
 
-/// Bytes of the disk under `path`, and how many of them are free for data.
+/// Returns the capacity of the disk that holds `path`, and the number of bytes available for data.
 pub(crate) fn space_for_data(path: &Path, engine: &dyn Engine) -> (u64, u64) {
     let (capacity, available) = space(path);
     (capacity, available.saturating_sub(headroom(engine, available)))
@@ -64,7 +68,7 @@ fn headroom(engine: &dyn Engine, available: u64) -> u64 {
     if available < HEADROOM_MAX { engine.headroom() } else { 0 }
 }
 
-/// What there is room for with so many bytes free.
+/// Returns the disk space level for `available` free bytes, given the previous level.
 fn room(available: u64, headroom: u64, before: DiskRoom) -> DiskRoom {
     let has = |room: DiskRoom, reserve: u64| {
         let slack = if before < room { SLACK } else { 0 };
@@ -87,7 +91,7 @@ mod tests {
     fn a_store_stops_in_two_steps_and_goes_on_a_little_later() {
         const MIB: u64 = 1 << 20;
         use DiskRoom::{Enough, Little, None};
-        // The engine needs 100 MiB for itself.
+        // The engine's headroom is 100 MiB.
         let free = [300, 164, 163, 171, 172, 163, 24, 23, 31, 32, 171, 0, 300];
         let expected = [
             Enough, Enough, Little, Little, Enough, Little, Little, None, None, Little, Little,

@@ -1,4 +1,5 @@
-//! Connects the raftstore to the scheduler: its events become heartbeats and requests, and operator steps become proposals.
+//! Connects the raftstore to the scheduler. Raftstore events become heartbeats and scheduler
+//! requests, and operator steps become proposals.
 
 use std::{
     path::PathBuf,
@@ -36,23 +37,24 @@ use crate::{
     workers::resolved_ts::Resolver,
 };
 
-/// Dispatches the events of the raftstore.
+/// Dispatches raftstore events.
 #[derive(Debug)]
 pub(super) struct StoreEvents {
     process: Process,
     placement: SchedulerClient,
     runtime: Handle,
     unreported: Unreported,
-    /// Questions about regions that may be under way.
+    /// Limits the number of concurrent region lookups.
     lookups: Arc<Semaphore>,
-    /// Set once the store runs. Earlier reports are dropped and then requested again.
+    /// Set once the store is running. Region reports that arrive earlier are dropped and requested
+    /// again.
     receivers: OnceLock<Receivers>,
-    /// What became of the regions that were led here when the store was about to stop.
+    /// The outcome of the leader transfers during graceful shutdown.
     handed_over: watch::Sender<Option<Outcome>>,
     leadership: Leadership,
 }
 
-/// The receivers of events.
+/// The components that handle raftstore events.
 #[derive(Debug)]
 struct Receivers {
     heartbeats: Heartbeats,
@@ -75,14 +77,14 @@ impl Events for StoreEvents {
 
     fn ask_region(&self, region: RegionId) {
         let Some(receivers) = self.receivers.get() else { return };
-        // With so many under way, it is left to the next time.
+        // If too many lookups are in flight, skip this one. The raftstore will ask again.
         let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
         let (placement, raft) = (self.placement.clone(), receivers.raft.clone());
         self.runtime.spawn(async move {
             match placement.region_by_id(region).await {
                 Ok(Some(found)) => raft.region_known(found),
                 Ok(None) => {}
-                Err(error) => tracing::debug!(%region, %error, "a region could not be looked up"),
+                Err(error) => tracing::debug!(%region, %error, "region lookup failed"),
             }
             drop(permit);
         });
@@ -99,8 +101,8 @@ impl Events for StoreEvents {
         let placement = self.placement.clone();
         self.runtime.spawn(async move {
             if let Err(error) = placement.report_batch_split(&regions).await {
-                // The heartbeats of the regions say it again.
-                tracing::debug!(%error, "the scheduler did not take the report of a split");
+                // The regions' next heartbeats carry the same information.
+                tracing::debug!(%error, "failed to report split to scheduler");
             }
             drop(report);
         });
@@ -135,7 +137,8 @@ impl StoreEvents {
         }
     }
 
-    /// Starts the heartbeats and the renewal of the registration. Returns the handle that transfers leadership at shutdown.
+    /// Starts the heartbeats and registration renewal. Returns the handle that transfers leaders at
+    /// shutdown.
     pub(super) fn connect(
         &self,
         context: &Context<'_>,
@@ -163,13 +166,13 @@ impl StoreEvents {
         let resolver = Resolver::new(storage.clone(), placement.clone(), process.clock.clone());
         let _ =
             self.receivers.set(Receivers { heartbeats, operators, resolver, raft: raft.clone() });
-        // Reports from before this point were dropped.
+        // Reports sent before this point were dropped, so request them again.
         raft.report_all();
         transfer
     }
 }
 
-/// The inputs of the heartbeats, and the handler of the operator steps that come back.
+/// Builds the data sources for heartbeats, and the handler for operator steps from the scheduler.
 fn reporting(
     context: &Context<'_>,
     storage: &Storage,
@@ -219,7 +222,7 @@ struct StoreReporter {
     storage: Storage,
     dir: Option<PathBuf>,
     start_timestamp_s: u64,
-    /// It is about to stop.
+    /// Set when the store is shutting down.
     is_leaving: Arc<AtomicBool>,
 }
 

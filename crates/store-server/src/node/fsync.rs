@@ -1,10 +1,11 @@
-//! Files whose syncs are others than the disk's.
+//! A file system wrapper that skips or delays the Raft log's fsyncs.
 //!
-//! `storage.sync = "os"`: writes count as durable once the operating system has them in the Raft log. For development, where
-//! a power cut may take the last seconds with it; a killed process still loses nothing.
+//! With `storage.sync = "os"`, fsyncs are skipped, and a write counts as durable once it has been
+//! handed to the operating system. This is meant for development. A power loss can lose the last
+//! few seconds of writes, but a killed process loses nothing.
 //!
-//! `raftstore.test-sync-delay`: the disk seems to be slower than it is. For benchmarks: what depends on the disk of one
-//! machine shows on it.
+//! With `raftstore.test-sync-delay`, each fsync is delayed to simulate a slower disk. Benchmarks
+//! use this to show how results depend on the disk latency of a machine.
 
 use std::{
     io,
@@ -18,12 +19,12 @@ use runtime::{
     fs::{File, FileLock},
 };
 
-/// What becomes of a sync.
+/// How an fsync is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Syncs {
-    /// It returns at once.
+    /// Skip the fsync and return immediately.
     None,
-    /// It returns so much later than the disk's.
+    /// Perform the fsync, then sleep for this long.
     Late(Duration),
 }
 
@@ -33,7 +34,7 @@ impl Syncs {
             Syncs::None => Ok(()),
             Syncs::Late(delay) => {
                 sync()?;
-                #[expect(clippy::disallowed_methods, reason = "to take time is the purpose")]
+                #[expect(clippy::disallowed_methods, reason = "the sleep simulates a slow disk")]
                 std::thread::sleep(delay);
                 Ok(())
             }
@@ -41,7 +42,7 @@ impl Syncs {
     }
 }
 
-/// Files whose syncs are other ones.
+/// A file system that applies a [`SyncPolicy`] to every fsync.
 #[derive(Debug)]
 pub(crate) struct SyncedFs {
     pub(crate) fs: Arc<dyn Fs>,

@@ -1,7 +1,9 @@
-//! A store that is asked to stop first has others lead what it leads, so that nobody waits for an election.
+//! Leader transfer during graceful shutdown. A stopping store moves its leaders to other stores
+//! first, so that clients do not have to wait for an election.
 //!
-//! Which regions go, and to whom, is decided by the store (`raftstore/store/drain.rs`). Here is what is around it: the
-//! scheduler is told that the store wants to be left alone, or it would give back what goes; and it ends after a while.
+//! The raftstore picks the regions and the target peers (`raftstore/store/drain.rs`). This module
+//! enforces the timeout, and reports the store as busy so that the scheduler does not move the
+//! leaders back.
 
 use std::{
     sync::{
@@ -17,30 +19,31 @@ use types::StoreId;
 
 use crate::scheduler_client::heartbeats::Heartbeats;
 
-/// What became of the regions that a store has led.
+/// The outcome of transferring a store's leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
-    /// Others lead them.
+    /// The number of regions whose leader moved to another store.
     pub(crate) gone: usize,
-    /// Nobody could take them over.
+    /// The number of regions that no other peer could take over.
     pub(crate) stayed: usize,
 }
 
-/// The way out of a store.
+/// Transfers a store's leaders before it shuts down.
 #[derive(Debug)]
 pub(crate) struct LeaderTransfer {
-    /// Tell the scheduler that the store wants to be left alone, once this is set.
+    /// Used to report the store as busy once `is_stopping` is set.
     pub(crate) heartbeats: Heartbeats,
     pub(crate) is_leaving: Arc<AtomicBool>,
-    /// What the store says when it is through.
+    /// Receives the outcome from the raftstore when it has finished.
     pub(crate) outcome: watch::Receiver<Option<Outcome>>,
-    /// How long it may take.
+    /// The maximum time to wait for the transfers.
     pub(crate) within: Duration,
 }
 
 impl LeaderTransfer {
-    /// Hands over what is led here, while the store serves on; `stopping` are the stores that stop, this one among them.
-    /// Without another store there is nothing to do.
+    /// Transfers this store's leaders while it continues to serve requests. `stopping` lists the
+    /// stores that are shutting down, including this one. Does nothing if no region has a peer on
+    /// any other store.
     pub(crate) async fn run(&self, raft: &RaftHandle, stopping: Vec<StoreId>) {
         let views = raft.views().all();
         let led = views.iter().filter(|view| view.leads());
@@ -49,21 +52,21 @@ impl LeaderTransfer {
         if regions == 0 || self.within.is_zero() {
             return;
         }
-        tracing::info!(regions, "handing over what this store leads");
+        tracing::info!(regions, "transferring leaders before shutdown");
         self.is_leaving.store(true, Ordering::Relaxed);
         self.heartbeats.report_store();
         raft.hand_over(stopping);
         let mut outcome = self.outcome.clone();
         let said = tokio::time::timeout(self.within, outcome.wait_for(Option::is_some)).await;
         match said.ok().and_then(Result::ok).and_then(|outcome| *outcome) {
-            Some(Outcome { gone, stayed: 0 }) => tracing::info!(gone, "others lead now"),
+            Some(Outcome { gone, stayed: 0 }) => tracing::info!(gone, "transferred all leaders"),
             Some(Outcome { gone, stayed }) => {
-                tracing::warn!(gone, stayed, "nobody could take over some regions");
+                tracing::warn!(gone, stayed, "some leaders had no transfer target");
             }
             None => {
                 let led = raft.views().all().iter().filter(|view| view.leads()).count();
                 let within = self.within;
-                tracing::warn!(regions, stayed = led, ?within, "not everything was handed over");
+                tracing::warn!(regions, stayed = led, ?within, "leader transfer timed out");
             }
         }
     }

@@ -1,5 +1,8 @@
-//! Which regions a store comes to lead, and which it leads no more, in its log. After a start or a failure that may be thousands
-//! in a second: the first few are named, and the others counted.
+//! Logs when a store gains or loses leadership of a region.
+//!
+//! A restart or failover can cause thousands of changes per second, so logging is rate limited. The
+//! first few changes in each period are logged individually, and the rest are summarized as a
+//! count.
 
 use std::{
     collections::HashMap,
@@ -11,13 +14,13 @@ use raftstore::RegionReport;
 use runtime::Clock;
 use types::{RegionId, StoreId};
 
-/// How many changes of a kind are named in [`PERIOD`].
+/// The maximum number of gains, and of losses, that are logged individually per [`PERIOD`].
 const NAMED: usize = 16;
 
-/// After this time others are named again.
+/// The length of a rate limit period.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Hears of a store's regions.
+/// Tracks and logs the leadership changes of one store.
 #[derive(Debug)]
 pub(crate) struct Leadership {
     store: u64,
@@ -27,26 +30,26 @@ pub(crate) struct Leadership {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Since which term each region is led here that is led here.
+    /// The term of each region that this store currently leads.
     terms: HashMap<RegionId, u64>,
     begun: Changes,
     ended: Changes,
 }
 
-/// Changes of one kind.
+/// The rate limiter for one kind of change.
 #[derive(Debug, Default)]
 struct Changes {
-    /// When the period began, and how many there were in it.
+    /// The start of the current period. `count` is the number of changes since then.
     since: Duration,
     count: usize,
 }
 
-/// What there is to say.
+/// What to log for a change.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Said {
-    /// So many regions of the period before were not named.
+    /// The number of changes in the previous period that were not logged individually.
     unnamed: usize,
-    /// This one is.
+    /// Whether to log this change individually.
     is_named: bool,
 }
 
@@ -55,27 +58,27 @@ impl Leadership {
         Leadership { store, clock, known: Mutex::default() }
     }
 
-    /// A region that is led here has reported.
+    /// Handles a report from a region that this store leads.
     pub(crate) fn hear(&self, report: &RegionReport) {
         let (store, region, term) = (self.store, report.region.id, report.term);
         let said = self.note(|known, now| known.begins(region, term, now));
         if said.unnamed > 0 {
-            tracing::info!(store, regions = said.unnamed, "more regions are led here now");
+            tracing::info!(store, regions = said.unnamed, "became leader of more regions (log rate limited)");
         }
         if said.is_named {
-            tracing::info!(store, region = region.0, term, "a region is led here now");
+            tracing::info!(store, region = region.0, term, "became region leader");
         }
     }
 
-    /// A region that was led here is not any more.
+    /// Handles the loss of a region's leadership.
     pub(crate) fn ends(&self, region: RegionId) {
         let store = self.store;
         let said = self.note(|known, now| known.ends(region, now));
         if said.unnamed > 0 {
-            tracing::info!(store, regions = said.unnamed, "more regions are not led here any more");
+            tracing::info!(store, regions = said.unnamed, "lost leadership of more regions (log rate limited)");
         }
         if said.is_named {
-            tracing::info!(store, region = region.0, "a region is not led here any more");
+            tracing::info!(store, region = region.0, "lost region leadership");
         }
     }
 
@@ -92,7 +95,8 @@ impl Known {
     }
 
     fn ends(&mut self, region: RegionId, now: Duration) -> Said {
-        // Nobody was told of one that was led for a moment only.
+        // Skip a region that was led too briefly to send a report, because its gain was never
+        // logged.
         let was_said = self.terms.remove(&region).is_some();
         self.ended.hear(was_said, now)
     }
@@ -125,8 +129,8 @@ mod tests {
             (said.unnamed, said.is_named)
         };
         assert_eq!(hear(1, 6, 10), (0, true));
-        assert_eq!(hear(1, 6, 20), (0, false), "it only reports again");
-        assert_eq!(hear(1, 8, 30), (0, true), "somebody else led it in between");
+        assert_eq!(hear(1, 6, 20), (0, false), "a repeated report in the same term is not a change");
+        assert_eq!(hear(1, 8, 30), (0, true), "a new term counts as a new leadership");
         let named = (100..1100).filter(|region| hear(*region, 6, 40).1).count();
         assert_eq!(named, NAMED);
         assert_eq!(hear(1, 8, 41), (1000 - NAMED, false));
@@ -139,6 +143,6 @@ mod tests {
         assert!(known.begins(RegionId(1), 6, now).is_named);
         assert!(known.ends(RegionId(1), now).is_named);
         assert!(!known.ends(RegionId(1), now).is_named);
-        assert!(known.begins(RegionId(1), 6, now).is_named, "it is led here again");
+        assert!(known.begins(RegionId(1), 6, now).is_named, "regaining leadership should be logged");
     }
 }

@@ -1,5 +1,6 @@
-//! How a store is, as metrics that somebody is woken by: regions, disk, and how long writes take in the log and in the engine.
-//! Names are TiKV's, so that its dashboards fill.
+//! Prometheus collectors for a store: regions, disk space, the write path, the engine, reads and
+//! the transport. The metrics that operators alert on use TiKV's names, so that TiKV dashboards
+//! work.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -14,12 +15,12 @@ use crate::{
     transport::{COUNTERS, Counter, Counters},
 };
 
-/// A store's metrics under TiKV's names.
+/// Exports a store's health metrics under TiKV's names.
 #[derive(Debug)]
 pub(crate) struct StoreHealth {
     pub(crate) storage: Storage,
     pub(crate) engine: Arc<dyn Engine>,
-    /// `None`: nothing is kept.
+    /// The data directory, or `None` for an in-memory store.
     pub(crate) dir: Option<PathBuf>,
 }
 
@@ -31,14 +32,14 @@ impl Collector for StoreHealth {
         gauges(
             &mut encoder,
             "tikv_raftstore_region_count",
-            "Regions with a replica here, and those that are led here",
+            "Number of regions with a peer on this store (type=region) and with their leader on this store (type=leader)",
             [(kind("region"), views.len() as f64), (kind("leader"), leaders as f64)],
         )?;
         let leaderless = views.iter().filter(|view| view.leader.is_none()).count();
         gauges(
             &mut encoder,
             "tikv_raftstore_leader_missing",
-            "Replicas here that know no leader",
+            "Number of peers on this store that do not know their region's leader",
             [(Vec::new(), leaderless as f64)],
         )?;
         let of_engine = |name: &str| vec![("db", "kv".to_owned()), ("type", name.to_owned())];
@@ -47,24 +48,25 @@ impl Collector for StoreHealth {
         gauges(
             &mut encoder,
             "tikv_engine_write_stall",
-            "Microseconds that a write waited when the engine was behind, since the start",
+            "Average and maximum duration of engine write stalls since the store started, in microseconds",
             [
                 (of_engine("write_stall_average"), average),
                 (of_engine("write_stall_max"), stalls.longest.as_micros() as f64),
             ],
         )?;
-        // A counter would get the suffix `_total`, which TiKV's name does not have.
+        // Export a gauge, because a counter would get a `_total` suffix that TiKV's name does not
+        // have.
         gauges(
             &mut encoder,
             "tikv_engine_stall_micro_seconds",
-            "The sum of these waits",
+            "Total duration of engine write stalls since the store started, in microseconds",
             [(vec![("db", "kv".to_owned())], stalls.total.as_micros() as f64)],
         )?;
         let used = disk_bytes as f64;
         gauges(
             &mut encoder,
             "tikv_engine_size_bytes",
-            "Bytes in the engine's files, of all column families",
+            "Size of the engine's files across all column families, in bytes",
             [(of_engine("all"), used)],
         )?;
         let space = |dir: &PathBuf| disk::space_for_data(dir, &*self.engine);
@@ -72,7 +74,7 @@ impl Collector for StoreHealth {
         gauges(
             &mut encoder,
             "tikv_store_size_bytes",
-            "The disk, what is free for data, and what the data take",
+            "Disk capacity, space available for data, and space used by the engine, in bytes",
             [
                 (kind("capacity"), capacity as f64),
                 (kind("available"), available as f64),
@@ -83,21 +85,21 @@ impl Collector for StoreHealth {
         histograms(
             &mut encoder,
             "tikv_raftstore_append_log_duration_seconds",
-            "Time until entries of the Raft log are on the disk",
+            "Time to persist a group of Raft log entries to disk",
             Scale::Micros,
             [(Vec::new(), &statistics.sync_micros)].into_iter(),
         )?;
         histograms(
             &mut encoder,
             "tikv_raftstore_apply_log_duration_seconds",
-            "Time to apply what is committed; a stall of the engine shows here",
+            "Time to apply committed Raft entries, including engine write stalls",
             Scale::Micros,
             [(Vec::new(), &statistics.apply_micros)].into_iter(),
         )
     }
 }
 
-/// What a store did and holds.
+/// Exports the metrics of a store's write path and engine.
 #[derive(Debug)]
 pub(crate) struct StoreMetrics {
     pub(crate) storage: Storage,
@@ -111,35 +113,35 @@ impl Collector for StoreMetrics {
         counter(
             e,
             "tinykv_storage_groups",
-            "Groups of writes committed, each with one sync",
+            "Write groups persisted to the Raft log, each with one fsync",
             storage.groups,
         )?;
-        counter(e, "tinykv_storage_commands", "Write commands committed", storage.commands)?;
+        counter(e, "tinykv_storage_commands", "Write commands submitted to Raft", storage.commands)?;
         counter(
             e,
             "tinykv_storage_written_bytes",
-            "Bytes of keys and values committed",
+            "Bytes written to the Raft log, including rewritten entries",
             storage.bytes,
         )?;
-        counter(e, "tinykv_storage_syncs", "Syncs done for groups of writes", storage.syncs)?;
+        counter(e, "tinykv_storage_syncs", "Fsyncs of the Raft log", storage.syncs)?;
         histograms(
             e,
             "tinykv_storage_group_commands",
-            "Write commands in a group",
+            "Number of Raft entries persisted per Raft log fsync",
             Scale::One,
             [(Vec::new(), &storage.group_sizes)].into_iter(),
         )?;
         histograms(
             e,
             "tinykv_storage_sync_seconds",
-            "Time of a sync for a group",
+            "Duration of a Raft log fsync",
             Scale::Micros,
             [(Vec::new(), &storage.sync_micros)].into_iter(),
         )?;
         gauge(
             e,
             "tinykv_storage_waiting",
-            "Writes that wait for their group",
+            "Requests currently waiting in the raftstore's queue",
             None,
             storage.waiting as f64,
         )?;
@@ -149,22 +151,22 @@ impl Collector for StoreMetrics {
 
 fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Result {
     let engine = engine.statistics();
-    counter(e, "tinykv_engine_batches", "Batches written to the engine", engine.batches)?;
+    counter(e, "tinykv_engine_batches", "Write batches applied to the engine", engine.batches)?;
     counter(
         e,
         "tinykv_engine_batch_bytes",
-        "Bytes of keys and values in them",
+        "Bytes of keys and values in the write batches applied to the engine",
         engine.batch_bytes,
     )?;
-    counter(e, "tinykv_engine_syncs", "Syncs of the engine's journal", engine.syncs)?;
+    counter(e, "tinykv_engine_syncs", "Fsyncs of the engine's WAL", engine.syncs)?;
     let (disk, memory, cache) =
         (engine.disk_bytes as f64, engine.memory_bytes as f64, engine.cache_bytes as f64);
-    gauge(e, "tinykv_engine_disk_bytes", "Bytes in the engine's files", None, disk)?;
-    gauge(e, "tinykv_engine_memtable_bytes", "Bytes in the engine's memtables", None, memory)?;
-    gauge(e, "tinykv_engine_cache_bytes", "Bytes in the engine's block cache", None, cache)
+    gauge(e, "tinykv_engine_disk_bytes", "Size of the engine's files, in bytes", None, disk)?;
+    gauge(e, "tinykv_engine_memtable_bytes", "Size of the engine's memtables, in bytes", None, memory)?;
+    gauge(e, "tinykv_engine_cache_bytes", "Size of the engine's block cache contents, in bytes", None, cache)
 }
 
-/// Reads that took long, and memory that answers hold.
+/// Exports the metrics of the read pool and the response memory quota.
 #[derive(Debug)]
 pub(crate) struct ReadMetrics(pub(crate) Reads);
 
@@ -175,83 +177,83 @@ impl Collector for ReadMetrics {
         gauge(
             e,
             "tikv_unified_read_pool_running_tasks",
-            "Reads in the read pool, with those that wait",
+            "Reads that are running or queued in the read pool",
             None,
             (pool.running + pool.waiting) as f64,
         )?;
         gauge(
             e,
             "tikv_unified_read_pool_thread_count",
-            "Threads of the read pool",
+            "Number of threads in the read pool",
             None,
             pool.threads as f64,
         )?;
-        gauge(e, "tinykv_read_pool_waiting", "Reads that wait in it", None, pool.waiting as f64)?;
+        gauge(e, "tinykv_read_pool_waiting", "Reads that are queued in the read pool", None, pool.waiting as f64)?;
         histograms(
             e,
             "tinykv_read_pool_wait_seconds",
-            "Time that a read waited for a thread of it",
+            "Time a read waited for a read pool thread",
             Scale::Micros,
             [(Vec::new(), &pool.waited)].into_iter(),
         )?;
         counter(
             e,
             "tinykv_read_pool_put_back",
-            "Long reads that had to begin anew, since too many others were long",
+            "Long reads that were restarted because the read pool was running too many long reads",
             pool.put_back,
         )?;
         counter(
             e,
             "tinykv_read_pool_refused",
-            "Reads that were refused, since too many others waited",
+            "Reads rejected because the read pool's queue was full",
             pool.refused,
         )?;
         let held = self.0.memory().held() as f64;
-        gauge(e, "tinykv_coprocessor_memory_bytes", "Memory of answers", None, held)
+        gauge(e, "tinykv_coprocessor_memory_bytes", "Memory reserved for read and coprocessor responses, in bytes", None, held)
     }
 }
 
-/// What was sent to other stores and came from them.
+/// Exports the metrics of the Raft transport between stores.
 #[derive(Debug)]
 pub(crate) struct TransportMetrics(pub(crate) Arc<Counters>);
 
 impl TransportMetrics {
     const METRICS: [(Counter, &str, &str); COUNTERS] = [
-        (Counter::Sent, "messages_sent", "Messages sent to other stores"),
-        (Counter::SentBatches, "batches_sent", "Batches that they left in"),
-        (Counter::SentBytes, "bytes_sent", "Bytes of those batches"),
+        (Counter::Sent, "messages_sent", "Raft messages sent to other stores"),
+        (Counter::SentBatches, "batches_sent", "Raft message batches sent to other stores"),
+        (Counter::SentBytes, "bytes_sent", "Bytes of Raft message batches sent to other stores"),
         (
             Counter::DroppedFull,
             "messages_dropped_full",
-            "Messages dropped because too many waited for their store",
+            "Outgoing Raft messages dropped because the queue for the destination store was full",
         ),
         (
             Counter::DroppedDisconnected,
             "messages_dropped_disconnected",
-            "Messages dropped because their store was not there",
+            "Outgoing Raft messages dropped because the destination store was disconnected",
         ),
         (
             Counter::DroppedInvalid,
             "messages_dropped_invalid",
-            "Messages dropped because nobody would take them: a bug",
+            "Outgoing Raft messages dropped because they were invalid, which indicates a bug",
         ),
-        (Counter::Received, "messages_received", "Messages that came from other stores"),
-        (Counter::ReceivedBatches, "batches_received", "Batches that they came in"),
-        (Counter::ReceivedBytes, "bytes_received", "Bytes of those batches"),
+        (Counter::Received, "messages_received", "Raft messages received from other stores"),
+        (Counter::ReceivedBatches, "batches_received", "Raft message batches received from other stores"),
+        (Counter::ReceivedBytes, "bytes_received", "Bytes of Raft message batches received from other stores"),
         (
             Counter::ReceivedDropped,
             "messages_received_dropped",
-            "Messages that came and found the store too busy",
+            "Incoming Raft messages dropped because this store's message queue was full",
         ),
-        (Counter::Damaged, "damaged", "Batches and parts of snapshots with a wrong checksum"),
-        (Counter::Refused, "streams_refused", "Streams of other stores that were refused"),
-        (Counter::Disconnects, "disconnects", "Streams to other stores that ended or never began"),
-        (Counter::SnapshotsSent, "snapshots_sent", "Snapshots that arrived at another store"),
-        (Counter::SnapshotsNotSent, "snapshots_not_sent", "Snapshots that did not"),
-        (Counter::SnapshotBytesSent, "snapshot_bytes_sent", "Bytes of snapshots sent"),
-        (Counter::SnapshotsReceived, "snapshots_received", "Snapshots that arrived here"),
-        (Counter::SnapshotsNotReceived, "snapshots_not_received", "Snapshots that did not"),
-        (Counter::SnapshotBytesReceived, "snapshot_bytes_received", "Bytes of snapshots received"),
+        (Counter::Damaged, "damaged", "Raft message batches and snapshot parts received with a checksum mismatch"),
+        (Counter::Refused, "streams_refused", "Incoming Raft and snapshot streams that this store rejected"),
+        (Counter::Disconnects, "disconnects", "Raft streams to other stores that disconnected or failed to connect"),
+        (Counter::SnapshotsSent, "snapshots_sent", "Snapshots successfully sent to other stores"),
+        (Counter::SnapshotsNotSent, "snapshots_not_sent", "Snapshots that this store failed to send"),
+        (Counter::SnapshotBytesSent, "snapshot_bytes_sent", "Bytes of snapshot data sent to other stores, including failed transfers"),
+        (Counter::SnapshotsReceived, "snapshots_received", "Snapshots successfully received from other stores"),
+        (Counter::SnapshotsNotReceived, "snapshots_not_received", "Incoming snapshots that failed or were rejected"),
+        (Counter::SnapshotBytesReceived, "snapshot_bytes_received", "Bytes of snapshot data received from other stores, including failed transfers"),
     ];
 }
 

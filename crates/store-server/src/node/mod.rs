@@ -1,4 +1,5 @@
-//! Starts and stops a store. It opens the data, registers with the scheduler, starts the raftstore and then the services.
+//! Store startup and shutdown. Startup opens the data directory, registers with the scheduler,
+//! starts the raftstore and then starts the services.
 
 mod data;
 pub(crate) mod disk;
@@ -40,8 +41,8 @@ use crate::{
     workers::{expiry, mvcc_gc, seen_ts},
 };
 
-/// How long a store that has regions for itself may take to lead them before it is called ready nevertheless, and how
-/// many of them are waited for.
+/// How long startup waits for the store to lead its single-replica regions before it reports ready
+/// anyway, and the maximum number of regions that it waits for.
 const LED_WITHIN: Duration = Duration::from_secs(3);
 const LED_REGIONS: usize = 16;
 
@@ -55,13 +56,13 @@ pub struct StoreNode {
     reads: Reads,
     transport: Arc<StoreTransport>,
     leader_transfer: LeaderTransfer,
-    /// Locked as long as this lives. `None`: nothing is kept.
+    /// Holds the data directory lock. `None` for an in-memory store.
     _data_dir: Option<DataDir>,
 }
 
 impl StoreNode {
-    /// Starts a store, the one of this process that is counted `nth` from 0; what it runs goes into `tasks`. Empty addresses
-    /// open no sockets.
+    /// Starts the `nth` store of this process (counting from 0) and spawns its background tasks
+    /// into `tasks`. No socket is opened for a listen address that is empty.
     pub async fn start(
         config: &Arc<Config>,
         nth: usize,
@@ -81,7 +82,8 @@ impl StoreNode {
         let (cluster_id, store_id) = (data.ident.cluster_id, data.ident.store_id);
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
 
-        // The scheduler calls the store back during registration, so the port opens first.
+        // The scheduler calls the store back during registration, so the port must be open before
+        // then.
         let start = Rng::from_entropy().u64();
         let gate = StoreGate::new(PresenceService { cluster_id, store_id, start });
         if let Some(listener) = listener {
@@ -110,7 +112,7 @@ impl StoreNode {
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         let led = until_led(storage.raft(), &context.placement, store_id);
         if tokio::time::timeout(LED_WITHIN, led).await.is_err() {
-            tracing::warn!("the regions of this store are not served yet");
+            tracing::warn!("timed out waiting for the store's regions to elect a leader");
         }
 
         let latency = RpcLatency::new(process.clock.clone());
@@ -136,45 +138,48 @@ impl StoreNode {
         })
     }
 
-    /// The bound address of the gRPC port, if there is one.
+    /// Returns the address that the gRPC port is bound to, if any.
     pub fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
 
-    /// What others dial, if they can.
+    /// Returns the advertised address for clients and other stores, or `None` if the store has no
+    /// gRPC port.
     pub fn address(&self) -> Option<String> {
         self.addr.map(|_| self.address.clone())
     }
 
-    /// The bound address of the status port, if there is one.
+    /// Returns the address that the status port is bound to, if any.
     pub fn status_addr(&self) -> Option<SocketAddr> {
         self.status_addr
     }
 
-    /// The store's data.
+    /// Returns the store's storage layer.
     pub fn storage(&self) -> &Storage {
         &self.storage
     }
 
-    /// Has others lead what this store leads, while it serves on; `stopping` are the stores of this process.
+    /// Transfers this store's leaders to other stores, while continuing to serve requests.
+    /// `stopping` lists the stores of this process, which are not used as targets.
     pub async fn hand_over(&self, stopping: Vec<StoreId>) {
         self.leader_transfer.run(self.storage.raft(), stopping).await;
     }
 
-    /// Ends the streams of other stores, which never end by themselves. What is proposed from here on is not answered.
+    /// Closes the Raft streams to and from other stores, which would otherwise stay open forever.
+    /// Proposals made after this call get no response.
     pub fn disconnect(&self) {
         self.transport.stop();
     }
 
-    /// Answers what waits and stops. Blocks.
+    /// Responds to pending requests and stops the store. Blocks until it has stopped.
     pub fn stop(self) {
         self.reads.stop();
         self.storage.shutdown();
     }
 }
 
-/// Waits until the regions of which nobody else has a replica are led, and the scheduler knows it: who is told that the
-/// store is ready may use them.
+/// Waits until this store leads the regions that have no replica on any other store, and the
+/// scheduler knows about it. Clients can then use these regions as soon as the store reports ready.
 async fn until_led(raft: &RaftHandle, placement: &SchedulerClient, own: StoreId) {
     let mut views = raft.views().all();
     views.retain(|view| view.region.peers.iter().all(|peer| peer.store_id == own));
@@ -188,20 +193,21 @@ async fn until_led(raft: &RaftHandle, placement: &SchedulerClient, own: StoreId)
     }
 }
 
-/// What the steps of a store's start share.
+/// State shared by the steps of store startup.
 struct Context<'a> {
     config: &'a Arc<Config>,
     process: &'a Process,
     placement: SchedulerClient,
     meta: StoreMeta,
     engine: Arc<dyn Engine>,
-    /// The data directory, or `None` for a store in memory.
+    /// The data directory, or `None` for an in-memory store.
     dir: Option<PathBuf>,
     unreported: Unreported,
 }
 
 impl Context<'_> {
-    /// Starts the raftstore and its transport. Also returns the locked data directory.
+    /// Starts the raftstore and its transport. Returns the storage layer and the locked data
+    /// directory.
     async fn open_storage(
         &self,
         data: StoreData,
@@ -245,11 +251,12 @@ impl Context<'_> {
     }
 }
 
-/// Makes `api`, the cluster's API mode, apply to the roles and to the returned configuration.
+/// Applies the cluster's API mode to the authorization roles, and returns a configuration that uses
+/// it.
 fn adopt_api_mode(config: &Arc<Config>, process: &Process, api: ApiMode) -> Arc<Config> {
     let mut config = Arc::clone(config);
     if config.storage.api != api {
-        tracing::info!(%api, "the cluster's API mode");
+        tracing::info!(%api, "using the cluster's API mode");
         Arc::make_mut(&mut config).storage.api = api;
     }
     if let Some(rights) = &process.access.rights {
@@ -258,7 +265,7 @@ fn adopt_api_mode(config: &Arc<Config>, process: &Process, api: ApiMode) -> Arc<
     config
 }
 
-/// The metadata that the store registers.
+/// Builds the metadata that the store registers with the scheduler.
 async fn store_meta(
     config: &Config,
     id: StoreId,

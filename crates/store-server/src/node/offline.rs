@@ -1,4 +1,4 @@
-//! Reads the inventory of a stopped store from its directory, for recovery.
+//! Reads the region inventory of a stopped store from its data directory, for recovery.
 
 use std::{path::Path, sync::Arc};
 
@@ -11,21 +11,23 @@ use types::Code;
 
 use super::disk;
 
-/// Reads what the store in the folder `dir` has. Its process must not run. Blocks.
+/// Reads the inventory of the store in the directory `dir`. The store must not be running. Blocks
+/// on disk I/O.
 ///
 /// # Errors
-/// The folder is in use, damaged, of a newer format, or no store's.
+/// Returns an error if the directory is locked, is corrupt, has a newer format, or does not belong
+/// to a store.
 pub fn read_store(dir: &Path) -> Result<Survivor, StartError> {
     let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
     if data_dir::look(&*fs, dir)?.is_none() {
-        let message = format!("{} is not the folder of a store", dir.display());
+        let message = format!("{} is not a store data directory", dir.display());
         return Err(StartError::new(Code::DataDirMismatch, message));
     }
     let expected =
         Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
     let held: DataDir = LockedDir::lock(Arc::clone(&fs), dir)?.open(&expected)?;
     let Owner::Store { id, engine: kind } = held.identity().owner else {
-        unreachable!("the owner was compared with what was expected")
+        unreachable!("opening the directory verified that it belongs to a store")
     };
     let engine = engine::open(kind, &dir.join("engine"), &engine::Options::default())?;
     let options = raft_log::Options::on_disk(disk::space(dir).0);

@@ -1,4 +1,4 @@
-//! Builds the services of a store's gRPC port and status port.
+//! Builds the services for a store's gRPC port and status port.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ use crate::{
     workers::deadlock_detector::DeadlockDetector,
 };
 
-/// The services of the gRPC port.
+/// Builds the services for the gRPC port.
 pub(super) fn grpc(
     context: &Context<'_>,
     storage: &Storage,
@@ -84,7 +84,7 @@ pub(super) fn grpc(
     }
 }
 
-/// The routes of the status port.
+/// Builds the HTTP routes for the status port.
 pub(super) fn status(
     context: &Context<'_>,
     storage: &Storage,

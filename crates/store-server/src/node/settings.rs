@@ -1,4 +1,4 @@
-//! Applies the configuration to the store's components.
+//! Builds the store's components from the configuration.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use types::{Code, StoreId};
 
 use crate::kv::reads::Reads;
 
-/// Starts the pool for long reads.
+/// Starts the read pool, which runs long reads.
 pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, StartError> {
     let clock = process.clock.clone();
     let threads = config.readpool.threads(Machine::processors());
     let waiting_max = threads.saturating_mul(config.readpool.max_tasks_per_worker);
     let pool = Pool::start("read-pool", threads, waiting_max, clock.clone()).map_err(|error| {
-        StartError::new(Code::DiskIo, format!("the machine gives no threads for reads: {error}"))
+        StartError::new(Code::DiskIo, format!("cannot start read pool threads: {error}"))
     })?;
     let memory = process.answers.clone();
     Ok(Reads::new(pool, clock, config.server.end_point_request_max_handle_duration, memory))
 }
 
-/// The settings of replication.
+/// Builds the raftstore configuration.
 pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
     let raftstore = &config.raftstore;
     let regions = &config.coprocessor;

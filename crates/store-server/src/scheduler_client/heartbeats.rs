@@ -1,17 +1,18 @@
-//! Heartbeats: what a store says of itself and of the regions that it leads, and the orders that come back.
+//! Sends store and region heartbeats to the scheduler, and receives operator steps in return.
 //!
-//! One task keeps one stream to the scheduler. It is lossy and nobody waits for it: of each region the newest report
-//! alone waits to be sent, and while the scheduler is away the store serves on.
+//! One task maintains a single stream to the scheduler. Sending is lossy and never blocks the
+//! caller. Only the newest report of each region is queued, and the store keeps serving while the
+//! scheduler is unavailable.
 //!
 //! ```text
 //!  raftstore ──send──▶ newest report of each region ──stream──▶ scheduler
 //!      ▲                                                           │
-//!      └──────────────── on_order ◀── orders ◀─────────────────────┘
+//!      └──────────── on_step ◀── operator steps ◀──────────────────┘
 //! ```
 //!
-//! Invariant: what was led and not changed since is known to the scheduler, or waits here, or is reported again by
-//! `resend`: after each new connection, since nobody knows what the old one has swallowed, and after reports had to be
-//! dropped.
+//! Invariant: the latest state of each region led by this store is known to the scheduler, is
+//! queued here, or will be reported again through `resend`. `resend` is called after each
+//! reconnect, because the old stream may have lost reports, and after the queue has overflowed.
 
 use std::{
     collections::BTreeMap,
@@ -35,77 +36,79 @@ use types::{Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAI
 
 use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
 
-/// How long it is waited before the scheduler is dialled again: at first, and at most.
+/// The initial and maximum backoff before reconnecting to the scheduler.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// How soon a store heartbeat is sent again that was not taken.
+/// The delay before retrying a failed store heartbeat.
 const STORE_RETRY: Duration = Duration::from_secs(1);
 
-/// What heartbeats need of their store. The functions are called by a task.
+/// The data sources and callbacks that the heartbeat task needs from its store.
 pub(crate) struct Reporting {
-    /// Told that the scheduler does not know the store any more.
+    /// Notified when the scheduler no longer knows this store, so that it registers again.
     pub(crate) forgotten: Arc<Notify>,
-    /// Who it is.
+    /// The store's metadata.
     pub(crate) store: StoreMeta,
-    /// What it has seen of ids and timestamps. May read from disk.
+    /// Returns the highest IDs and timestamps that the store has seen. May read from disk.
     pub(crate) seen: Box<dyn Fn() -> storage::Result<Seen> + Send + Sync>,
-    /// How long a tick of the Raft groups is: reports count the silence of peers in ticks.
+    /// The Raft tick interval. Region reports give the downtime of peers in ticks.
     pub(crate) tick: Duration,
-    /// How often the store reports itself.
+    /// The interval between store heartbeats.
     pub(crate) store_interval: Duration,
-    /// How the store is now. May read from disk.
+    /// Returns the store's current statistics. May read from disk.
     pub(crate) store_report: Box<dyn Fn() -> StoreReport + Send + Sync>,
-    /// Up to where the store knows all commits; zero if nobody knows.
+    /// Returns the store's resolved timestamp, or zero if it is unknown.
     pub(crate) resolved_ts: Box<dyn Fn() -> TimeStamp + Send + Sync>,
-    /// How often that grows; zero: it does not.
+    /// The interval at which the resolved timestamp advances. Zero disables reporting it.
     pub(crate) resolve_interval: Duration,
-    /// Has every region reported that is led here. Must not block.
+    /// Requests a new report from every region that this store leads. Must not block.
     pub(crate) resend: Box<dyn Fn() + Send + Sync>,
-    /// Takes an order. Must not block; it may be ignored, and comes again.
+    /// Handles an operator step. Must not block. It may ignore the step, because the scheduler
+    /// resends it.
     pub(crate) on_order: Box<dyn Fn(Order) + Send + Sync>,
 }
 
-/// The way of a store's reports to the scheduler. Clones share it.
+/// A handle for sending a store's reports to the scheduler. Clones share the queue.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Heartbeats {
     waiting: Arc<Waiting>,
 }
 
-/// Reports that wait to be sent.
+/// The queue of region reports to send.
 #[derive(Debug, Default)]
 struct Waiting {
     reports: Mutex<Reports>,
-    /// There is a report, or another stream takes them from now on.
+    /// Notified when a report is queued or a new stream takes over.
     changed: Notify,
-    /// The store has news of itself.
+    /// Notified to trigger an immediate store heartbeat.
     store_changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Reports {
     newest: BTreeMap<RegionId, RegionReport>,
-    /// The region whose report was taken last. The next one comes after it, so that all have their turn.
+    /// The region whose report was dequeued last. Regions are served round-robin from here, so that
+    /// none starves.
     taken: RegionId,
-    /// Reports were dropped.
+    /// Whether reports were dropped because the queue was full.
     has_dropped: bool,
-    /// Which stream takes reports: the newest.
+    /// The ID of the newest stream. Only that stream may dequeue reports.
     stream: u64,
 }
 
-/// What a stream finds among the reports.
+/// The result of dequeuing a report.
 enum Taken {
     Report(Box<RegionReport>),
-    /// There are none, and some were dropped meanwhile.
+    /// The queue is empty, but reports were dropped and must be requested again.
     Dropped,
-    /// There are none.
+    /// The queue is empty.
     Nothing,
-    /// A newer stream takes them.
+    /// A newer stream has replaced this one.
     Over,
 }
 
 impl Heartbeats {
-    /// Starts the task that reports, until the process drains. If the scheduler says that the store was removed, the
-    /// process is stopped.
+    /// Starts the heartbeat task, which runs until the process drains. The task stops the process
+    /// if the scheduler reports that the store has been removed.
     pub(crate) fn start(
         placement: SchedulerClient,
         reporting: Reporting,
@@ -130,7 +133,7 @@ impl Heartbeats {
         heartbeats
     }
 
-    /// Takes a report to the scheduler, some time. It replaces the one of the same region that still waits.
+    /// Queues a region report, replacing any queued report for the same region.
     pub(crate) fn send(&self, report: RegionReport) {
         let mut reports = self.waiting.lock();
         let id = report.region.id;
@@ -143,7 +146,7 @@ impl Heartbeats {
         self.waiting.changed.notify_one();
     }
 
-    /// Has the store reported itself now, and not at its next interval.
+    /// Triggers a store heartbeat immediately instead of at the next interval.
     pub(crate) fn report_store(&self) {
         self.waiting.store_changed.notify_one();
     }
@@ -154,11 +157,11 @@ impl Waiting {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports belong to a new stream from now on; says which.
+    /// Hands the queue over to a new stream and returns that stream's ID.
     fn begin_stream(&self) -> u64 {
         let mut reports = self.lock();
         reports.stream += 1;
-        // Whoever waits for the stream before has to see that it is over.
+        // Wake the previous stream so that it sees that it has been replaced.
         self.changed.notify_one();
         reports.stream
     }
@@ -166,7 +169,7 @@ impl Waiting {
     fn take(&self, stream: u64) -> Taken {
         let mut reports = self.lock();
         if reports.stream != stream {
-            // This wake-up was meant for the newer stream.
+            // Pass the wakeup on, because it may have been meant for the newer stream.
             self.changed.notify_one();
             return Taken::Over;
         }
@@ -181,12 +184,12 @@ impl Waiting {
             };
         };
         reports.taken = id;
-        let report = reports.newest.remove(&id).expect("the id was just found");
+        let report = reports.newest.remove(&id).expect("the ID was just found in the queue");
         Taken::Report(Box::new(report))
     }
 }
 
-/// What the task of a store's heartbeats has.
+/// The heartbeat task of a store.
 struct Reporter {
     placement: SchedulerClient,
     reporting: Arc<Reporting>,
@@ -194,7 +197,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Reports for ever, on one stream after the other; returns when the store has no business in the cluster any more.
+    /// Sends heartbeats, reconnecting whenever the stream fails. Returns only when the store has
+    /// been removed from the cluster.
     async fn run(self) -> SchedulerError {
         let (shortest, longest) = PAUSE;
         let mut pause = shortest;
@@ -203,7 +207,7 @@ impl Reporter {
             let lost = match self.open().await {
                 Ok(answers) => {
                     if !is_first {
-                        tracing::info!("the scheduler is back");
+                        tracing::info!("reconnected to scheduler");
                         (self.reporting.resend)();
                     }
                     is_first = false;
@@ -214,11 +218,11 @@ impl Reporter {
                         never = self.report_resolved() => match never {},
                     };
                     let remedy = lost.code.entry().remedy;
-                    tracing::warn!(error = %lost, code = %lost.code, remedy, "the stream to the scheduler has ended");
+                    tracing::warn!(error = %lost, code = %lost.code, remedy, "scheduler heartbeat stream disconnected");
                     lost
                 }
                 Err(error) => {
-                    tracing::debug!(%error, code = %error.code, "no stream to the scheduler");
+                    tracing::debug!(%error, code = %error.code, "failed to open scheduler heartbeat stream");
                     error
                 }
             };
@@ -241,10 +245,11 @@ impl Reporter {
         self.placement.open_heartbeats(Arc::new(reports)).await
     }
 
-    /// Says what this store has seen, before anything else, and who it is: a scheduler that was restored from an old copy
-    /// may have forgotten both.
+    /// Reports the highest IDs and timestamps that this store has seen, and checks that the store
+    /// is still registered. This precedes any heartbeat, because a scheduler restored from an old
+    /// backup may have lost both.
     async fn introduce(&self) -> Result<()> {
-        // While nobody answers, nobody looks through the regions.
+        // Check that the scheduler is reachable before doing the expensive scan of all regions.
         self.placement.is_bootstrapped().await?;
         let reporting = Arc::clone(&self.reporting);
         let id = reporting.store.id;
@@ -256,17 +261,18 @@ impl Reporter {
         match self.placement.store_address(id).await {
             Err(error) if error.code != Code::InvalidRequest => Err(error),
             Ok(address) if !address.is_empty() => Ok(()),
-            // One that was made anew knows of the store, but not where it is.
+            // The scheduler does not know the store. A rebuilt scheduler may also know the store's
+            // ID but not its address.
             _ => {
                 self.reporting.forgotten.notify_one();
                 let message =
-                    "the scheduler has forgotten this store, which asks for its place again";
+                    "store {id} is unknown to the scheduler, registering again";
                 Err(SchedulerError::new(Code::SchedulerUnreachable, message))
             }
         }
     }
 
-    /// Takes what the scheduler says, until it says no more.
+    /// Handles the scheduler's responses until the stream ends. Returns the reason that it ended.
     async fn take_orders(
         &self,
         mut answers: BoxStream<pdpb::RegionHeartbeatResponse>,
@@ -276,24 +282,25 @@ impl Reporter {
                 Some(Ok(answer)) => answer,
                 Some(Err(status)) => return status.into(),
                 None => {
-                    let message = "the scheduler takes no more heartbeats";
+                    let message = "scheduler closed the heartbeat stream";
                     return SchedulerError::new(Code::SchedulerUnreachable, message);
                 }
             };
             let region = answer.region_id;
             match check(answer.header.as_ref()) {
                 Err(error) if error.code() == Code::StoreRemoved => return error.into(),
-                // About one report; others came later, or will.
-                Err(error) => tracing::debug!(region, %error, "the scheduler refused a report"),
+                // The error concerns only one report, which later reports supersede.
+                Err(error) => tracing::debug!(region, %error, "scheduler rejected region heartbeat"),
                 Ok(()) => match convert::order(answer) {
                     Some(order) => (self.reporting.on_order)(order),
-                    None => tracing::info!(region, "an order of a kind that is not known here"),
+                    None => tracing::info!(region, "ignoring unsupported operator step"),
                 },
             }
         }
     }
 
-    /// Reports the store, at once and then at its interval, until the scheduler says that it was removed.
+    /// Sends a store heartbeat immediately and then periodically. Returns only when the scheduler
+    /// reports that the store has been removed.
     async fn report_store(&self) -> SchedulerError {
         let interval = self.reporting.store_interval.max(Duration::from_millis(1));
         let mut ticks = tokio::time::interval(interval);
@@ -313,20 +320,21 @@ impl Reporter {
                 Ok(()) => {}
                 Err(error) if error.code == Code::StoreRemoved => return error,
                 Err(error) => {
-                    tracing::warn!(%error, code = %error.code, "the scheduler did not take a store heartbeat");
+                    tracing::warn!(%error, code = %error.code, "store heartbeat failed");
                     ticks.reset_after(STORE_RETRY.min(interval));
                 }
             }
         }
     }
 
-    /// Reports up to where the store knows all commits, whenever that has changed.
+    /// Reports the store's resolved timestamp whenever it changes.
     async fn report_resolved(&self) -> Infallible {
         let reporting = &self.reporting;
         if reporting.resolve_interval.is_zero() {
             return std::future::pending().await;
         }
-        // A scheduler that has just begun to lead knows none.
+        // Start from zero on each stream, because a new scheduler leader has no resolved
+        // timestamps.
         let (mut said, mut ticks) = (TimeStamp::ZERO, timer::ticks(reporting.resolve_interval));
         loop {
             ticks.tick().await;
@@ -337,30 +345,32 @@ impl Reporter {
             match self.placement.report_resolved(reporting.store.id, ts).await {
                 Ok(()) => said = ts,
                 Err(error) if error.code == Code::Unsupported => std::future::pending().await,
-                // The next one says more.
+                // The next tick sends a newer value.
                 Err(error) => {
-                    tracing::debug!(%error, "the scheduler did not take the resolved timestamp")
+                    tracing::debug!(%error, "failed to report resolved timestamp")
                 }
             }
         }
     }
 }
 
-/// Says whose stream it is, before there is a region to report: a scheduler that hears the stream end knows then which store
-/// may be gone. One that does not know greetings refuses a report without a region, and nothing more.
+/// Builds the first message of a stream, which identifies the store before any region is reported.
+/// If the stream ends, the scheduler then knows which store may be down. A scheduler that does not
+/// support greetings rejects this one message and keeps the stream open.
 fn greeting(store: StoreId) -> pdpb::RegionHeartbeatRequest {
     let leader = Some(metapb::Peer { store_id: store.0, ..metapb::Peer::default() });
     pdpb::RegionHeartbeatRequest { leader, ..pdpb::RegionHeartbeatRequest::default() }
 }
 
 impl Drop for Reporter {
-    /// Ends the last stream: the connection would hold on to it, and it to the store's data.
+    /// Ends the current stream. The connection would otherwise keep the stream alive, and with it a
+    /// reference to the store's data.
     fn drop(&mut self) {
         self.waiting.begin_stream();
     }
 }
 
-/// The reports that a stream sends: whatever waits, as long as no newer stream takes them.
+/// Returns a stream of queued reports, which ends when a newer stream replaces it.
 fn reports(
     waiting: Arc<Waiting>,
     reporting: Arc<Reporting>,
@@ -381,7 +391,7 @@ fn reports(
     })
 }
 
-/// A report for the wire, without a header.
+/// Converts a region report to a heartbeat request without a header.
 fn report_to_proto(report: &RegionReport, tick: Duration) -> pdpb::RegionHeartbeatRequest {
     let RegionReport {
         region,
@@ -426,7 +436,7 @@ mod tests {
         RegionReport { region, term, ..RegionReport::default() }
     }
 
-    /// The region and the term of the next report.
+    /// Dequeues the next report and returns its region ID and term.
     fn take(waiting: &Waiting, stream: u64) -> Option<(u64, u64)> {
         match waiting.take(stream) {
             Taken::Report(report) => Some((report.region.id.0, report.term)),
@@ -444,7 +454,7 @@ mod tests {
         }
         assert_eq!(take(waiting, stream), Some((1, 6)));
         heartbeats.send(report(1, 7));
-        assert_eq!(take(waiting, stream), Some((2, 5)), "others wait for longer");
+        assert_eq!(take(waiting, stream), Some((2, 5)), "regions should be served round-robin");
         assert_eq!(take(waiting, stream), Some((3, 5)));
         assert_eq!(take(waiting, stream), Some((1, 7)));
         assert!(matches!(waiting.take(stream), Taken::Nothing));
@@ -461,7 +471,7 @@ mod tests {
         assert_eq!(
             take(waiting, stream),
             Some((1, 6)),
-            "a region that waits already has its place"
+            "a full queue should still accept updates for a queued region"
         );
         (2..=max).for_each(|region| assert_eq!(take(waiting, stream), Some((region, 5))));
         assert!(matches!(waiting.take(stream), Taken::Dropped));

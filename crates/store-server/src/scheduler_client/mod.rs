@@ -1,11 +1,14 @@
-//! What a store asks of the scheduler: its place in the cluster, ids, the key mode; and what it reports.
+//! A store's client for the scheduler. It covers registration, ID allocation, the key mode and
+//! heartbeats.
 //!
-//! Two ways to the same services: [`SchedulerClient::Local`] calls those of this process, [`SchedulerClient::Remote`] asks as every
-//! client does. A store never waits for the scheduler to serve data, with one exception: the very first write of a
-//! cluster in API mode v1, which latches the key mode.
+//! [`SchedulerClient::Local`] calls a scheduler in the same process directly, and
+//! [`SchedulerClient::Remote`] calls it over gRPC like any other client. Serving data never waits
+//! for the scheduler, with one exception: the first write to an API v1 cluster, which pins the key
+//! mode.
 //!
-//! Questions are here; what goes on by itself is beside: `heartbeats.rs` keeps the scheduler informed, `operators.rs` does
-//! what it wants done, `registration.rs` takes and keeps the store's place.
+//! This file contains the individual calls. Background work is in the submodules: `heartbeats.rs`
+//! sends heartbeats, `operators.rs` executes operator steps, and `registration.rs` registers the
+//! store and renews the registration.
 
 pub(crate) mod heartbeats;
 pub(crate) mod operators;
@@ -33,10 +36,10 @@ use types::{
 
 use crate::transport::Addresses;
 
-/// How long one question to the scheduler may take.
+/// The timeout for one scheduler request.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why the scheduler did not answer, or said no.
+/// An error from a scheduler request that failed or was rejected.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct SchedulerError {
@@ -71,18 +74,18 @@ impl From<Status> for SchedulerError {
     }
 }
 
-/// What is fixed or latched for the whole cluster.
+/// Cluster-wide settings that the scheduler records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterState {
     pub(crate) cluster_id: ClusterId,
     pub(crate) api: ApiMode,
-    /// `api` is a placeholder until the first store chooses a mode.
+    /// True until the first store chooses an API mode. `api` is a placeholder in the meantime.
     pub(crate) is_api_undecided: bool,
     pub(crate) key_mode: Option<KeyMode>,
     pub(crate) level: FeatureLevel,
 }
 
-/// What a store says of itself when it joins.
+/// The metadata that a store registers with the scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreMeta {
     pub(crate) id: StoreId,
@@ -92,7 +95,7 @@ pub(crate) struct StoreMeta {
     pub(crate) start_timestamp_s: u64,
 }
 
-/// What a store reports of itself now and then.
+/// The statistics in a store heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreReport {
     pub(crate) store_id: StoreId,
@@ -101,25 +104,26 @@ pub(crate) struct StoreReport {
     pub(crate) used: u64,
     pub(crate) regions: u32,
     pub(crate) start_timestamp_s: u64,
-    /// Whether it wants to be left alone.
+    /// Asks the scheduler not to move leaders or peers to this store.
     pub(crate) is_busy: bool,
     pub(crate) sending_snapshots: u32,
     pub(crate) receiving_snapshots: u32,
     pub(crate) applying_snapshots: u32,
 }
 
-/// A way to the scheduler. Clones share it.
+/// A client for the scheduler. Clones share the connection.
 #[derive(Clone, Debug)]
 pub enum SchedulerClient {
-    /// The scheduler of this process: its services, called without a network.
+    /// A scheduler in this process, called directly.
     Local(Arc<LocalScheduler>),
-    /// A scheduler elsewhere.
+    /// A scheduler in another process, called over gRPC.
     Remote(Arc<Scheduler>),
 }
 
 type Result<T, E = SchedulerError> = std::result::Result<T, E>;
 
-/// Asks one of PD's calls, here or elsewhere. The header of the request is filled in, and one that refuses is an error.
+/// Calls a PD RPC on the local or remote scheduler. Fills in the request header, and returns early
+/// if the response header contains an error.
 macro_rules! ask {
     ($placement:ident.$call:ident($request:expr)) => {
         match &$placement.way()? {
@@ -136,16 +140,16 @@ macro_rules! ask {
 }
 
 impl SchedulerClient {
-    /// The scheduler behind `endpoints`. Dials nobody yet.
+    /// Creates a client for the scheduler at `endpoints`. It connects on first use.
     ///
     /// # Errors
-    /// An address that is none.
+    /// Returns an error if an endpoint is not a valid address.
     pub fn remote(endpoints: &[String], security: &Security) -> Result<SchedulerClient> {
         let scheduler = Scheduler::with_security(endpoints, TIMEOUT, security.clone())?;
         Ok(SchedulerClient::Remote(Arc::new(scheduler)))
     }
 
-    /// How stores are dialled.
+    /// Returns the TLS settings for connections to stores.
     pub fn security(&self) -> &Security {
         match self {
             SchedulerClient::Local(local) => &local.security,
@@ -153,7 +157,8 @@ impl SchedulerClient {
         }
     }
 
-    /// The way to the leader, as far as that is known here.
+    /// Returns the client to use for reaching the scheduler leader. If the local scheduler member
+    /// is not the leader, this is a remote client for the other members.
     pub(super) fn way(&self) -> Result<SchedulerClient> {
         let SchedulerClient::Local(local) = self else { return Ok(self.clone()) };
         if !matches!(local.scheduler.check_leads(), Err(scheduler::Error::NotLeader { .. })) {
@@ -163,13 +168,14 @@ impl SchedulerClient {
             return Ok(SchedulerClient::Remote(Arc::clone(others)));
         }
         let (addresses, security) = ((local.addresses)(), local.security.clone());
-        // After a move, another cluster may be using a member's old address.
+        // Pin the cluster ID, because another cluster may be using the old address of a member that
+        // has moved.
         let others = Scheduler::with_security(addresses, TIMEOUT, security)?;
         let others = Arc::new(others.of_cluster(local.cluster_id));
         Ok(SchedulerClient::Remote(Arc::clone(local.others.get_or_init(|| others))))
     }
 
-    /// What is fixed or latched for the whole cluster.
+    /// Fetches the cluster-wide settings.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState> {
         let state = match &self.way()? {
             SchedulerClient::Local(local) => {
@@ -190,7 +196,8 @@ impl SchedulerClient {
         })
     }
 
-    /// Asks for `wanted` as the API mode of an empty cluster. Returns the cluster's mode.
+    /// Proposes `wanted` as the API mode of an empty cluster. Returns the mode that the cluster has
+    /// chosen.
     pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode> {
         let wanted = convert::api_mode_to_proto(wanted).into();
         let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted };
@@ -204,21 +211,23 @@ impl SchedulerClient {
         api_mode(response.decided)
     }
 
-    /// Whether the cluster has a store already.
+    /// Returns true if the cluster has been bootstrapped with its first store.
     pub(crate) async fn is_bootstrapped(&self) -> Result<bool> {
         let request = pdpb::IsBootstrappedRequest { header: None };
         Ok(ask!(self.is_bootstrapped(request)).bootstrapped)
     }
 
-    /// An id that nobody else has or will have.
+    /// Allocates a unique ID.
     pub(crate) async fn alloc_id(&self) -> Result<u64> {
         Ok(ask!(self.alloc_id(pdpb::AllocIdRequest { header: None, count: 1 })).id)
     }
 
-    /// Makes `store` the first one of a new cluster. `false`: somebody else was first.
+    /// Bootstraps the cluster with `store` as its first store. Returns false if another store
+    /// bootstrapped it first.
     ///
-    /// PD's request has room for one region over all keys. Several are reported as if they had been one before; if that
-    /// fails they are known once their leaders report.
+    /// PD's request can carry only one region, which covers all keys. Multiple initial regions are
+    /// therefore reported as a split. If that report fails, the scheduler learns about them from
+    /// their leaders' heartbeats.
     pub(crate) async fn bootstrap(&self, store: &StoreMeta, regions: &[Region]) -> Result<bool> {
         let region = match regions {
             [region] => Some(region),
@@ -244,14 +253,15 @@ impl SchedulerClient {
         Ok(true)
     }
 
-    /// Makes `store` known, or its new address.
+    /// Registers `store`, or updates its address.
     pub(crate) async fn put_store(&self, store: &StoreMeta) -> Result<()> {
         let store = Some(store_to_proto(store));
         ask!(self.put_store(pdpb::PutStoreRequest { header: None, store }));
         Ok(())
     }
 
-    /// Says what a store has seen of ids and timestamps. A scheduler that does not ask for it hears nothing.
+    /// Reports the highest IDs and timestamps that a store has seen. Does nothing if the scheduler
+    /// does not support this RPC.
     pub(crate) async fn report_seen(&self, store: StoreId, seen: &Seen) -> Result<()> {
         let mut request = convert::seen_to_proto(store, seen);
         match &self.way()? {
@@ -260,7 +270,7 @@ impl SchedulerClient {
                 local.internal.report_seen(request).await?;
             }
             SchedulerClient::Remote(scheduler) => match scheduler.report_seen(request).await {
-                // One of the first release, or a PD.
+                // The scheduler is a PD, or a first-release scheduler.
                 Err(error) if error.code() == Code::Unsupported => {}
                 reported => drop(reported?),
             },
@@ -268,10 +278,11 @@ impl SchedulerClient {
         Ok(())
     }
 
-    /// Where other stores reach a store.
+    /// Returns the address at which other stores can reach the store `id`.
     ///
     /// # Errors
-    /// `StoreRemoved`: it is gone for good. `InvalidRequest`: there is none with that id.
+    /// Returns `StoreRemoved` if the store is a tombstone, and `InvalidRequest` if there is no such
+    /// store.
     pub(crate) async fn store_address(&self, id: StoreId) -> Result<String> {
         let answer = ask!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
         let store = answer.store.unwrap_or_default();
@@ -282,12 +293,12 @@ impl SchedulerClient {
         Ok(if store.peer_address.is_empty() { store.address } else { store.peer_address })
     }
 
-    /// The region with that id, as the scheduler knows it.
+    /// Fetches the scheduler's record of the region `id`.
     pub(crate) async fn region_by_id(&self, id: RegionId) -> Result<Option<Region>> {
         Ok(self.get_region_by_id(id).await?.region.map(convert::region))
     }
 
-    /// Whether the scheduler knows who leads a region.
+    /// Returns true if the scheduler knows the leader of the region `id`.
     pub(crate) async fn knows_leader(&self, id: RegionId) -> Result<bool> {
         Ok(self.get_region_by_id(id).await?.leader.is_some_and(|leader| leader.id != 0))
     }
@@ -298,7 +309,7 @@ impl SchedulerClient {
         Ok(ask!(self.get_region_by_id(request)))
     }
 
-    /// The region that contains `stored_key` and its leader, as the scheduler knows them.
+    /// Fetches the scheduler's record of the region that contains `stored_key`, with its leader.
     pub(crate) async fn region_of(
         &self,
         stored_key: types::Bytes,
@@ -307,21 +318,22 @@ impl SchedulerClient {
         Ok(ask!(self.get_region(request)))
     }
 
-    /// The id and address of every store that is not a tombstone.
+    /// Returns the ID and address of every store that is not a tombstone.
     pub async fn stores(&self) -> Result<Vec<(StoreId, String)>> {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
         let stores = ask!(self.get_all_stores(request)).stores;
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.address)).collect())
     }
 
-    /// The store that leads the region with the first key, as the scheduler knows it.
+    /// Returns the store that leads the first region, according to the scheduler.
     pub(crate) async fn first_leader(&self) -> Result<Option<StoreId>> {
         let request = pdpb::GetRegionRequest::default();
         let answer = ask!(self.get_region(request));
         Ok(client::wire::leader(answer.leader.as_ref()))
     }
 
-    /// Ids for `count` regions that are to be split off `region`, each with as many peers.
+    /// Allocates region and peer IDs for `count` new regions to be split from `region`. Each new
+    /// region gets as many peers as `region` has.
     pub(crate) async fn ask_batch_split(
         &self,
         region: &Region,
@@ -339,17 +351,18 @@ impl SchedulerClient {
         Ok(ask!(self.ask_batch_split(request)).ids.into_iter().map(ids).collect())
     }
 
-    /// Says what a region was split into, in key order. Once this returns clients find all of them at the scheduler.
+    /// Reports the regions that resulted from a split, in key order. Once this returns, clients can
+    /// look up all of them from the scheduler.
     pub(crate) async fn report_batch_split(&self, regions: &[Region]) -> Result<()> {
         let regions = regions.iter().map(convert::region_to_proto).collect();
         ask!(self.report_batch_split(pdpb::ReportBatchSplitRequest { header: None, regions }));
         Ok(())
     }
 
-    /// A store heartbeat.
+    /// Sends a store heartbeat.
     ///
     /// # Errors
-    /// `StoreRemoved`: the store is gone for good, and has no business in the cluster any more.
+    /// Returns `StoreRemoved` if the store has been permanently removed from the cluster.
     pub(crate) async fn report_store(&self, report: &StoreReport) -> Result<()> {
         let stats = pdpb::StoreStats {
             store_id: report.store_id.0,
@@ -371,10 +384,10 @@ impl SchedulerClient {
         Ok(())
     }
 
-    /// Says up to where a store knows all commits.
+    /// Reports a store's resolved timestamp, up to which it knows all commits.
     ///
     /// # Errors
-    /// `Unsupported`: the scheduler is of the first release, and does not want to know.
+    /// Returns `Unsupported` if the scheduler is from the first release, which lacks this RPC.
     async fn report_resolved(&self, store: StoreId, ts: TimeStamp) -> Result<()> {
         let (store_id, min_resolved_ts) = (store.0, ts.0);
         ask!(self.report_min_resolved_ts(pdpb::ReportMinResolvedTsRequest {
@@ -385,7 +398,8 @@ impl SchedulerClient {
         Ok(())
     }
 
-    /// Opens a stream of region heartbeats, to which this adds the headers; returns what the scheduler says on it.
+    /// Opens a region heartbeat stream and returns the scheduler's responses. The request headers
+    /// are filled in automatically.
     async fn open_heartbeats(
         &self,
         reports: Reports,
@@ -403,15 +417,15 @@ impl SchedulerClient {
         }
     }
 
-    /// A timestamp that is later than all that were given out.
+    /// Fetches a timestamp that is later than all timestamps issued so far.
     async fn timestamp_now(&self) -> Result<TimeStamp> {
         match ask!(self.get_min_ts(pdpb::GetMinTsRequest { header: None })).timestamp {
             Some(ts) => Ok(TimeStamp(((ts.physical as u64) << LOGICAL_BITS) + ts.logical as u64)),
-            None => Err(SchedulerError::new(Code::Bug, "the scheduler gave no timestamp")),
+            None => Err(SchedulerError::new(Code::Bug, "scheduler response contains no timestamp")),
         }
     }
 
-    /// The GC safe point: nobody reads below it any more.
+    /// Fetches the GC safe point. No transaction may read below it.
     pub(crate) async fn gc_safe_point(&self) -> Result<TimeStamp> {
         let request = pdpb::GetGcSafePointRequest { header: None };
         Ok(TimeStamp(ask!(self.get_gc_safe_point(request)).safe_point))
@@ -430,7 +444,7 @@ impl SchedulerClient {
         convert::key_mode(answer.decided).ok_or_else(|| {
             SchedulerError::new(
                 Code::Bug,
-                "the scheduler latched no key mode although it was asked to",
+                "cannot pin the key mode: scheduler response contains no key mode",
             )
         })
     }
@@ -440,7 +454,7 @@ fn api_mode(mode: i32) -> Result<ApiMode> {
     convert::api_mode(mode).ok_or_else(|| {
         SchedulerError::new(
             Code::ApiVersionMismatch,
-            "the cluster has an API mode that this version does not know",
+            "the cluster uses API mode {mode}, which this version does not support",
         )
     })
 }
@@ -472,7 +486,7 @@ impl KeyModeLatch for SchedulerClient {
     }
 }
 
-/// A store, as it registers.
+/// Converts a store's metadata to protobuf for registration.
 pub(crate) fn store_to_proto(store: &StoreMeta) -> metapb::Store {
     metapb::Store {
         id: store.id.0,

@@ -1,7 +1,8 @@
-//! Runs the scheduler's operator steps, and splits, which need ids from the scheduler.
+//! Executes the scheduler's operator steps. Also runs region splits, which need IDs from the
+//! scheduler.
 //!
-//! Nothing is retried here. The scheduler repeats a step until a heartbeat shows its result, and the store asks again at its
-//! next split check.
+//! This module never retries. The scheduler resends a step until a heartbeat shows its result, and
+//! the raftstore requests a split again at its next split check.
 
 use std::{
     collections::BTreeSet,
@@ -17,10 +18,12 @@ use types::{Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_UNDER_WAY
 
 use super::{Result, SchedulerClient, SchedulerError};
 
-/// Proposes something to a region of this store. Never blocks; nobody waits for what comes of it.
+/// Submits an admin request to one of this store's regions. Never blocks and does not report the
+/// result.
 pub(crate) type Admin = Arc<dyn Fn(RegionId, RegionEpoch, RequestKind) + Send + Sync>;
 
-/// Carries out what is wanted of the regions of a store. Clones share it; all may be used on any thread.
+/// Executes operator steps and splits on a store's regions. Clones share the same state and can be
+/// used from any thread.
 #[derive(Clone)]
 pub(crate) struct OperatorRunner {
     inside: Arc<Inside>,
@@ -30,18 +33,19 @@ struct Inside {
     placement: SchedulerClient,
     admin: Admin,
     runtime: Handle,
-    /// Regions for whose split the scheduler is being asked for ids.
+    /// The regions with a split in flight, which are waiting for IDs from the scheduler.
     splitting: Mutex<BTreeSet<RegionId>>,
 }
 
 impl OperatorRunner {
-    /// Must be called on the runtime on which the scheduler is to be asked.
+    /// Creates a runner. Must be called on the Tokio runtime that should run the scheduler
+    /// requests.
     pub(crate) fn new(placement: SchedulerClient, admin: Admin) -> OperatorRunner {
         let (runtime, splitting) = (Handle::current(), Mutex::default());
         OperatorRunner { inside: Arc::new(Inside { placement, admin, runtime, splitting }) }
     }
 
-    /// Does what the scheduler wants, if the region is still as it was when that was wanted.
+    /// Executes an operator step, unless the region's epoch has changed since the step was issued.
     pub(crate) fn carry_out(&self, order: Order) {
         let Order { region: id, epoch, instruction, .. } = order;
         match operator::action(instruction) {
@@ -56,12 +60,13 @@ impl OperatorRunner {
         }
     }
 
-    /// Splits a region that is led here at `keys`: asks for ids and proposes it.
+    /// Allocates IDs and proposes a split at `keys`, for a region that this store leads.
     pub(crate) fn split(&self, region: Region, keys: Vec<Bytes>) {
         self.begin_split(region.id, async move |inside| inside.split(region, keys).await);
     }
 
-    /// Splits a region in the background, unless that is under way already or too many others are.
+    /// Runs a split in the background. Does nothing if the region is already splitting or too many
+    /// splits are in flight.
     fn begin_split<S>(&self, region: RegionId, split: impl FnOnce(Arc<Inside>) -> S)
     where
         S: Future<Output = Result<()>> + Send + 'static,
@@ -75,7 +80,7 @@ impl OperatorRunner {
         let split = split(Arc::clone(&inside));
         self.inside.runtime.spawn(async move {
             if let Err(error) = split.await {
-                tracing::debug!(region = region.0, %error, code = %error.code, "a region was not split");
+                tracing::debug!(region = region.0, %error, code = %error.code, "region split failed");
             }
             inside.splitting().remove(&region);
         });
@@ -83,7 +88,7 @@ impl OperatorRunner {
 }
 
 impl Inside {
-    /// Asks for ids and proposes a split at those of `keys` that lie inside of the region.
+    /// Allocates IDs and proposes a split at the `keys` that are inside the region.
     async fn split(&self, region: Region, keys: Vec<Bytes>) -> Result<()> {
         let keys = operator::split_keys(&region, keys);
         if keys.is_empty() {
@@ -99,7 +104,8 @@ impl Inside {
     }
 }
 
-/// The regions that a split of `region` at `keys`, `SPLIT_REGIONS_MAX` at most, makes; with ids of the scheduler.
+/// Allocates IDs from the scheduler and returns the new regions for a split of `region` at `keys`.
+/// There must be at most `SPLIT_REGIONS_MAX` keys.
 pub(crate) async fn split_children(
     placement: &SchedulerClient,
     region: &Region,
@@ -108,13 +114,13 @@ pub(crate) async fn split_children(
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
     if !rpc::admission::memory_quota::has_room_for_regions(keys.len()) {
         let message = format!(
-            "there is no memory for {count} more regions: raise memory.limit or add stores"
+            "not enough memory for {count} more regions: raise memory.limit or add stores"
         );
         return Err(SchedulerError::new(Code::ServerIsBusy, message));
     }
     let ids = placement.ask_batch_split(region, count).await?;
     if ids.len() != keys.len() {
-        let message = format!("{count} new regions have {} ids", ids.len());
+        let message = format!("requested IDs for {count} new regions, but the scheduler returned {}", ids.len());
         return Err(SchedulerError::new(Code::Bug, message));
     }
     Ok(operator::split_children(keys, ids))

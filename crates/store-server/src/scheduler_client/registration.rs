@@ -1,10 +1,12 @@
-//! Registers a store with the scheduler at each start, and renews the registration.
+//! Registers a store with the scheduler on each start, and periodically renews the registration.
 //!
-//! The store sends its id, address, supported feature level and the incarnation of its data ([`Registration`]). The scheduler
-//! calls the store back at that address. A renewal tells the store when the cluster's level was raised. The store stops if a
-//! renewal shows that another process has replaced it, and registers again if the scheduler has forgotten it.
+//! The store sends its ID, address, supported feature level and data incarnation
+//! ([`Registration`]). The scheduler verifies the address by calling the store back. Renewals tell
+//! the store when the cluster's feature level has been raised. The store stops if a renewal shows
+//! that another process has replaced it, and registers again if the scheduler no longer knows it.
 //!
-//! A scheduler without these RPCs gets PD's `Bootstrap` and `PutStore` instead.
+//! If the scheduler does not support these RPCs, the store falls back to PD's `Bootstrap` and
+//! `PutStore`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,8 +28,8 @@ use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
 
-/// How often a store registers while the scheduler cannot resolve its host name, and the time between two attempts. The wait is
-/// bounded because the name may be mistyped.
+/// The number of registration attempts while the scheduler cannot resolve the store's host name,
+/// and the delay between attempts. The wait is bounded because the name may be mistyped.
 const RESOLVE_ATTEMPTS: u32 = 30;
 const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -38,18 +40,20 @@ pub(crate) struct Registrar {
     engine: Arc<dyn Engine>,
     store: StoreMeta,
     api: ApiMode,
-    /// What the store answers when it is called back.
+    /// A random number that identifies this start of the store. The store returns it when the
+    /// scheduler calls back.
     start: u64,
     state: Registration,
     rng: Rng,
 }
 
 impl Registrar {
-    /// Registers the store, so that clients can find it before it serves. `start` is what it answers when it is
-    /// called back.
+    /// Registers the store, so that clients can find it before it starts serving. `start` is the
+    /// number that the store returns when the scheduler calls back.
     ///
     /// # Errors
-    /// The scheduler refuses the store, or does not answer; the store's data can't be read or written.
+    /// Returns an error if the scheduler rejects the store or does not respond, or if the store's
+    /// data cannot be read or written.
     pub(crate) async fn register(
         placement: &SchedulerClient,
         store: &StoreMeta,
@@ -88,18 +92,19 @@ impl Registrar {
         }
     }
 
-    /// The cluster's level, as it is heard of.
+    /// Returns a handle to the cluster's feature level, which renewals keep up to date.
     pub(crate) fn level(&self) -> ClusterLevel {
         self.state.level().clone()
     }
 
-    /// That of the store's data; 0 if the cluster's level has no such thing.
+    /// Returns the incarnation of the store's data, or 0 if the cluster's feature level does not
+    /// support incarnations.
     pub(crate) fn incarnation(&self) -> u64 {
         self.state.incarnation().map_or(0, |newest| newest.counter)
     }
 
-    /// Renews the registration every `interval` until the process drains, and registers again when `forgotten` is notified.
-    /// Stops the process if another one has replaced this store.
+    /// Renews the registration every `interval` until the process drains, and registers again when
+    /// `reregister` is notified. Stops the process if another process has replaced this store.
     pub(crate) async fn keep_renewing(
         mut self,
         interval: Duration,
@@ -119,18 +124,20 @@ impl Registrar {
                     process.stop(StopCause { code: error.code(), message: error.to_string() });
                     return;
                 }
-                // Who removed the store says so on the stream of heartbeats; an older scheduler has no such call.
+                // Other errors are not fatal here. The heartbeat task handles removal of the store,
+                // and older schedulers do not support renewals.
                 Err(error) => {
-                    tracing::debug!(%error, code = %error.code(), "the scheduler did not hear that the store is there");
+                    tracing::debug!(%error, code = %error.code(), "failed to renew store registration");
                 }
             }
         }
     }
 
-    /// Sends the registration.
+    /// Sends the registration request.
     ///
-    /// Two stores that begin at once may both hold first regions. The scheduler takes those of one; the other forgets its
-    /// own, also after a crash in between: the scheduler does not know it then.
+    /// Two stores that start at the same time may both have created initial regions. The scheduler
+    /// accepts the regions of one store and tells the other to discard its own. This also works if
+    /// the other store crashes in between, because it is then still unregistered.
     async fn join(&mut self, mut first_regions: Vec<Region>) -> Result<(), StartError> {
         loop {
             let request = internal::JoinRequest {
@@ -160,7 +167,7 @@ impl Registrar {
         }
     }
 
-    /// Registers with PD's RPCs.
+    /// Registers the store using PD's RPCs.
     async fn join_by_pd(&self, first_regions: &[Region]) -> Result<(), StartError> {
         let (placement, store) = (&self.placement, &self.store);
         let is_first = !placement.is_bootstrapped().await?
@@ -168,7 +175,8 @@ impl Registrar {
         if !is_first && !first_regions.is_empty() {
             match placement.store_address(store.id).await {
                 Ok(_) => {}
-                // Only if the scheduler says so: one that does not answer may know the store well.
+                // Discard the regions only if the scheduler confirms that the store is unknown. Any
+                // other error leaves open whether it is registered.
                 Err(error) if error.code == Code::InvalidRequest => {
                     identity::forget_regions(&*self.engine, first_regions)?;
                 }
@@ -194,7 +202,7 @@ impl Registrar {
         Ok(())
     }
 
-    /// Begins a new incarnation on the blocking pool, because it needs an fsync.
+    /// Starts a new incarnation. Runs on the blocking pool because it needs an fsync.
     async fn begin_incarnation(&mut self) -> Result<(), StartError> {
         let (mut state, engine, number) =
             (self.state.clone(), Arc::clone(&self.engine), self.rng.u64());
@@ -206,18 +214,21 @@ impl Registrar {
 
 fn log_level(is_new: bool, level: FeatureLevel) {
     if is_new {
-        tracing::info!(%level, "the cluster has a new feature level");
+        tracing::info!(%level, "cluster feature level raised");
     }
 }
 
-/// Whether the scheduler could not dial the store because its host name does not resolve. The standard library reports every
-/// resolver failure with this text and has no error kind for it.
+/// Returns true if the scheduler could not call the store back because its host name did not
+/// resolve. The standard library has no error kind for resolver failures, but always reports them
+/// with this text.
 fn is_unresolved(error: &StartError) -> bool {
     error.code() == Code::StoreNotReached && error.to_string().contains("failed to lookup address")
 }
 
-/// The regions that a store has made for a new cluster. One with a log has been served: a scheduler that has lost its data may
-/// not know it, and nobody may forget it.
+/// Returns the initial regions that this store created to bootstrap a cluster.
+///
+/// A region with a Raft log is excluded, because it has already served requests. It must never be
+/// discarded, even if a scheduler that lost its data does not know it.
 fn first_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, StartError> {
     let mut regions = identity::load(engine)?.map_or(Vec::new(), |identity| identity.serving());
     regions
@@ -225,7 +236,7 @@ fn first_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, Star
     Ok(regions)
 }
 
-/// The scheduler's calls. The cluster that a request names is filled in.
+/// The registration RPCs. They fill in the request's cluster ID.
 impl SchedulerClient {
     async fn join(&self, mut request: internal::JoinRequest) -> Result<internal::JoinResponse> {
         Ok(match &self.way()? {

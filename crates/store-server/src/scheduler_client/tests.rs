@@ -1,4 +1,5 @@
-//! Heartbeats, orders and splits of a store against a real scheduler: in this process, and over loopback.
+//! Tests heartbeats, operator steps and splits against a real scheduler, both in-process and over
+//! loopback.
 
 use std::{
     net::SocketAddr,
@@ -22,7 +23,7 @@ use super::{
     *,
 };
 
-/// A scheduler that was started, and what stops it.
+/// A running scheduler and the handles needed to stop it.
 struct Running {
     node: SchedulerNode,
     process: Process,
@@ -37,7 +38,7 @@ impl Running {
     }
 
     fn addr(&self) -> SocketAddr {
-        self.node.addr().expect("it listens")
+        self.node.addr().expect("scheduler should be listening")
     }
 
     fn local(&self) -> SchedulerClient {
@@ -56,7 +57,8 @@ impl Running {
     }
 }
 
-/// A scheduler that keeps nothing. Not on 127.0.0.1: a port there that is given back may be somebody else's at once.
+/// Returns the configuration of an in-memory scheduler. It avoids 127.0.0.1, where another test
+/// could take the port as soon as it is released.
 fn config() -> Config {
     let mut config = Config::default();
     config.scheduler.addr = "127.77.0.1:0".to_owned();
@@ -82,7 +84,7 @@ fn report() -> raftstore::RegionReport {
     raftstore::RegionReport { region, leader, term: 6, ..raftstore::RegionReport::default() }
 }
 
-/// A cluster of three empty stores, and a region on the first of them that lacks replicas.
+/// Bootstraps a cluster of three stores, with one under-replicated region on the first store.
 async fn bootstrap(placement: &SchedulerClient) {
     assert!(placement.bootstrap(&store(1), &[region()]).await.unwrap());
     for id in [2, 3] {
@@ -103,7 +105,7 @@ fn store_report(id: u64) -> StoreReport {
     StoreReport { store_id: StoreId(id), capacity, available, ..StoreReport::default() }
 }
 
-/// The heartbeats of a store, and what it is told.
+/// A store's heartbeat task, with channels that record its callbacks.
 struct Reporter {
     heartbeats: Heartbeats,
     orders: mpsc::UnboundedReceiver<Order>,
@@ -133,13 +135,13 @@ impl Reporter {
         Reporter { heartbeats, orders, resends, process, _tasks: tasks }
     }
 
-    /// The next order, which adds a learner to the region.
+    /// Waits for the next operator step and checks that it adds a learner to the region.
     async fn expect_learner(&mut self) {
-        let order = self.orders.recv().await.expect("an order comes");
+        let order = self.orders.recv().await.expect("expected an operator step");
         let Instruction::ChangePeer(PeerChange { kind: PeerChangeKind::Learner, peer }) =
             order.instruction
         else {
-            panic!("{order:?}");
+            panic!("expected a step that adds a learner, got {order:?}");
         };
         assert!([2, 3].contains(&peer.store_id.0), "{peer:?}");
         let expected = (region().id, region().epoch, region().peers[0]);
@@ -160,9 +162,9 @@ async fn a_region_that_lacks_replicas_is_reported_and_its_leader_told_to_add_one
         let mut reporter = Reporter::start(placement, 1);
         reporter.heartbeats.send(report());
         reporter.expect_learner().await;
-        // Nothing is reported any more: it is asked for again all the same.
+        // The scheduler resends the step even without a new heartbeat.
         reporter.expect_learner().await;
-        assert!(reporter.resends.is_empty(), "the connection was never lost");
+        assert!(reporter.resends.is_empty(), "no resend expected without a reconnect");
     }
     running.stop().await;
 }
@@ -183,7 +185,7 @@ async fn after_a_restart_of_the_scheduler_everything_is_reported_again() {
 
     running.stop().await;
     let running = Running::start(config).await;
-    reporter.resends.recv().await.expect("the new scheduler hears of everything");
+    reporter.resends.recv().await.expect("expected a resend after reconnecting");
     while reporter.orders.try_recv().is_ok() {}
     others_report(&running.local()).await;
     reporter.heartbeats.send(report());
@@ -241,14 +243,14 @@ async fn another_cluster_at_the_same_address_is_not_taken_for_ours() {
     };
     running.stop().await;
     let running = Running::start(config).await;
-    // The first question finds out that the connection is dead.
+    // The first request only detects that the old connection is dead.
     let _ = placement.is_bootstrapped().await;
     let refused = placement.alloc_id().await.unwrap_err();
     assert_eq!(refused.code, Code::ClusterMismatch, "{refused}");
     running.stop().await;
 }
 
-/// What a store is asked to propose.
+/// A channel that records the admin requests submitted to the store.
 type Proposals = Arc<Mutex<mpsc::UnboundedSender<(RegionId, RegionEpoch, RequestKind)>>>;
 
 fn orders(
@@ -274,7 +276,7 @@ async fn a_split_gets_ids_and_is_known_once_it_is_reported() {
     bootstrap(&running.local()).await;
     for placement in [running.local(), running.remote()] {
         let (orders, mut proposals) = orders(placement);
-        // Keys of nobody and keys that come twice are left out; the rest is in order.
+        // Invalid and duplicate split keys are dropped, and the remaining keys are sorted.
         let keys: Vec<Bytes> = ["m", "", "d", "m"].map(Bytes::from).to_vec();
         orders.split(region(), keys.clone());
         let from_size = proposals.recv().await.unwrap();
@@ -282,7 +284,7 @@ async fn a_split_gets_ids_and_is_known_once_it_is_reported() {
         let from_order = proposals.recv().await.unwrap();
         for (id, epoch, kind) in [from_size, from_order] {
             assert_eq!((id, epoch), (region().id, region().epoch));
-            let RequestKind::Split { children } = kind else { panic!("{kind:?}") };
+            let RequestKind::Split { children } = kind else { panic!("expected a split request, got {kind:?}") };
             assert_eq!(
                 children.iter().map(|child| &child.start[..]).collect::<Vec<_>>(),
                 [b"d", b"m"]
@@ -322,7 +324,8 @@ async fn admin_operators_reach_the_leader() {
     let keys: Vec<Bytes> = vec!["k".into()];
     let split = Change::Split { keys: keys.clone() };
     let replace = scheduler.run(|scheduler, _| {
-        // Repairs are as urgent as what somebody wants.
+        // A manual operator does not preempt the replica repair, which has the same priority, so
+        // cancel the repair first.
         let _ = scheduler.cancel_operator(RegionId(10))?;
         scheduler.add_operator(RegionId(10), split)
     });

@@ -1,8 +1,9 @@
-//! Splits that the scheduler does not know of yet.
+//! Tracks splits that have not been reported to the scheduler yet.
 //!
-//! A client that is told of a split asks the scheduler for its way to the new regions. Were the scheduler behind, it
-//! would send the client back to where it came from. The answer that tells of a split therefore waits until the
-//! scheduler has acknowledged it, for [`PATIENCE`] at most: data are served without a scheduler as well.
+//! A client that learns of a split asks the scheduler for the new regions. If the scheduler did not
+//! know about the split yet, it would return the old region. A response that mentions a split
+//! therefore waits until the scheduler has acknowledged the split. The wait is limited to
+//! [`WAIT_TIMEOUT`], because the store must keep serving when the scheduler is unavailable.
 
 use std::{
     collections::BTreeSet,
@@ -13,10 +14,10 @@ use std::{
 use tokio::sync::Notify;
 use types::{Region, RegionId};
 
-/// For how long an answer waits.
+/// The maximum time that a response waits for a split to be reported.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(100);
 
-/// The regions that have come of splits of which the scheduler does not know. Clones share them.
+/// The set of regions whose split has not been reported to the scheduler yet. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unreported {
     inside: Arc<Inside>,
@@ -29,14 +30,15 @@ struct Inside {
 }
 
 impl Unreported {
-    /// A region was cut into `regions`; they are known once the result is dropped.
+    /// Marks the `regions` that resulted from a split as unreported, until the returned guard is
+    /// dropped.
     pub(crate) fn begin(&self, regions: &[Region]) -> Reporting {
         let ids: Vec<RegionId> = regions.iter().map(|region| region.id).collect();
         self.lock().extend(&ids);
         Reporting { unreported: self.clone(), ids }
     }
 
-    /// Waits until the scheduler knows `regions`, as long as is reasonable.
+    /// Waits until the split of `regions` has been reported, for at most [`WAIT_TIMEOUT`].
     pub(crate) async fn wait(&self, regions: &[Region]) {
         let known = async {
             loop {
@@ -48,7 +50,7 @@ impl Unreported {
             }
         };
         if self.has_any(regions) {
-            // Longer would be worse than a wrong way.
+            // Waiting any longer would cost the client more than a retry with a stale route.
             let _ = tokio::time::timeout(PATIENCE, known).await;
         }
     }
@@ -63,7 +65,7 @@ impl Unreported {
     }
 }
 
-/// A split whose report is under way.
+/// A guard for a split report that is in flight.
 #[derive(Debug)]
 pub(crate) struct Reporting {
     unreported: Unreported,
@@ -97,14 +99,14 @@ mod tests {
         let _entered = runtime.enter();
         let unreported = Unreported::default();
         let (one, other) = ([region(1)], [region(3)]);
-        assert!(unreported.wait(&one).now_or_never().is_some(), "nothing is known to be missing");
+        assert!(unreported.wait(&one).now_or_never().is_some(), "should not wait without a pending split");
 
         let report = unreported.begin(&[region(1), region(2)]);
-        assert!(unreported.wait(&other).now_or_never().is_some(), "it is about others");
+        assert!(unreported.wait(&other).now_or_never().is_some(), "should not wait for an unrelated split");
         let mut waiter = Box::pin(unreported.wait(&one));
         assert!(waiter.as_mut().now_or_never().is_none());
         drop(report);
-        assert!(waiter.as_mut().now_or_never().is_some(), "the report was acknowledged");
+        assert!(waiter.as_mut().now_or_never().is_some(), "should wake once the split is reported");
 
         let _lost = unreported.begin(&one);
         runtime.block_on(unreported.wait(&one));

@@ -1,7 +1,9 @@
-//! A store whose scheduler is not there waits for it, for as long as it takes: after a power cut machines boot in any order.
+//! Waits for an unavailable scheduler at store startup. There is no time limit, because machines
+//! can boot in any order after a power outage.
 //!
-//! While it waits it has no folder open and takes no requests; its status port says that it is starting. The log says for
-//! what it waits, first after a second and then ever less often.
+//! While the store waits, it does not open its data directory or accept requests, and its status
+//! port reports that it is starting. It logs the reason for the wait after one second, and then at
+//! increasing intervals.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,17 +23,19 @@ use types::Code;
 
 use super::SchedulerClient;
 
-/// The time between two attempts: at first, and at most.
+/// The initial and maximum backoff between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// When it is first said that something is waited for, and the longest time between two reminders.
+/// The delay before the first log message, and the maximum interval between later ones.
 const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10 * 60));
 
-/// Whether a start that has failed like this may succeed later, without anybody changing it: the scheduler is not there, has no
-/// cluster yet, or is to be replaced by a newer version that has what was asked for.
+/// Returns true if a startup error may go away without any change to this store. This is the case
+/// if the scheduler is unreachable, has not bootstrapped a cluster yet, or needs an upgrade to
+/// support a required RPC.
 ///
-/// A store that has certificates also waits after a failed handshake. Both sides reload renewed certificates while they run,
-/// and a scheduler that stops during the handshake looks like one without TLS.
+/// If the store uses TLS, handshake failures are also transient. Both sides reload renewed
+/// certificates at runtime, and a scheduler that stops during the handshake looks like one without
+/// TLS.
 pub fn may_pass(error: &StartError, has_tls: bool) -> bool {
     match error.code() {
         Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported => true,
@@ -40,7 +44,7 @@ pub fn may_pass(error: &StartError, has_tls: bool) -> bool {
     }
 }
 
-/// A store that waits for its scheduler.
+/// The backoff and logging state of a store that is waiting for its scheduler.
 #[derive(Debug)]
 pub struct Waiting {
     clock: Arc<dyn Clock>,
@@ -50,16 +54,17 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Starts to wait now.
+    /// Starts the wait at the current time.
     pub fn begin(clock: Arc<dyn Clock>) -> Waiting {
         let (began, pause) = (clock.monotonic(), PAUSE.0);
         Waiting { clock, began, pause, reminders: Reminders { next: REMINDERS.0 } }
     }
 
-    /// Returns when it is worth to try the start again that failed with `error`: the scheduler answers.
+    /// Waits until the scheduler responds, after startup failed with `error`. The caller should
+    /// then retry the startup.
     ///
     /// # Errors
-    /// What waiting does not help.
+    /// Returns an error if a scheduler endpoint is invalid, which waiting cannot fix.
     pub async fn for_scheduler(
         &mut self,
         config: &Config,
@@ -68,7 +73,7 @@ impl Waiting {
     ) -> Result<(), StartError> {
         let mut probes = serve_probes(config, access, &error).await;
         let waited = self.until_it_answers(config, access, error).await;
-        // The start needs their ports.
+        // Release the status ports, which the next startup attempt will bind.
         probes.shutdown().await;
         waited
     }
@@ -87,24 +92,26 @@ impl Waiting {
             }
             tokio::time::sleep(self.pause).await;
             self.pause = (2 * self.pause).min(PAUSE.1);
-            // Connections of their own: a name may lead elsewhere by now.
+            // Use a new client for each attempt, because a host name may now resolve to a different
+            // address.
             let placement = SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?;
             let asked = placement.cluster_state().await;
             match asked.map_err(StartError::from) {
                 Err(other) if may_pass(&other, access.security.has_tls()) => error = other,
-                // Anything else the start finds out again, and says with more words.
+                // The next startup attempt will hit any other error again and report it in more
+                // detail.
                 _ => return Ok(()),
             }
         }
     }
 }
 
-/// Answers probes on the status ports of the stores, until it is dropped.
+/// Serves health probes on the stores' status ports until the returned tasks are dropped.
 async fn serve_probes(config: &Config, access: &Access, error: &StartError) -> JoinSet<()> {
     let (mut tasks, process) = (JoinSet::new(), Process::new(access.clone()));
     for nth in 0..config.node.stores {
         let addr = config.of_store(nth).server.status_addr;
-        // The start itself says if a port is taken.
+        // Ignore bind errors here. Startup itself reports a port that is in use.
         if let Ok(listener) = listen::bind(&addr).await {
             let router = HttpMux(probes::starting(&error.to_string()));
             let process = process.clone();
@@ -116,10 +123,10 @@ async fn serve_probes(config: &Config, access: &Access, error: &StartError) -> J
     tasks
 }
 
-/// When to say again that something is waited for.
+/// The schedule for the "waiting for the scheduler" log message.
 #[derive(Debug)]
 struct Reminders {
-    /// After so much waiting.
+    /// The elapsed wait time at which the next message is due.
     next: Duration,
 }
 

@@ -1,21 +1,27 @@
-//! BatchCommands: many commands over one stream, answered in any order. The fast path of the product.
+//! The BatchCommands RPC, which multiplexes many commands over one stream and responds in any
+//! order. This is the main fast path for clients.
 //!
-//! The stream of answers is a state machine that the connection polls: it takes a batch off the wire, answers point
-//! gets in place from one snapshot, and keeps writes as futures until the store has them on disk. Nothing is spawned
-//! and no channel is crossed per command. One slow command holds up no other: it is one of the futures.
+//! The response stream is a state machine that the connection polls. It reads a batch, serves point
+//! gets inline from one snapshot, and keeps writes as futures until they are durable. No task is
+//! spawned and no channel is used per command. Commands are independent futures, so a slow one does
+//! not block the others.
 //!
-//! Invariant: every command gets exactly one answer with its id, also an unknown one; an error of a command is an answer
-//! and never ends the stream. A message that is no batch at all does, with a status, after all that came before it.
+//! Invariant: every command, even an unknown one, gets exactly one response with its ID. A
+//! command's error is returned in its response and never ends the stream. A message that cannot be
+//! decoded does end the stream with a gRPC status, after all earlier commands have received their
+//! responses.
 //!
-//! Answers leave as soon as there are any. One message has [`limits::STREAM_ANSWERS_MAX`] of them at most, and no more
-//! once it has [`limits::STREAM_ANSWER_BYTES_MAX`]: clients refuse messages that are too large, however small each
-//! answer is.
+//! Responses are sent as soon as they are ready. A message carries at most
+//! [`limits::STREAM_ANSWERS_MAX`] responses, and takes no more once it reaches
+//! [`limits::STREAM_ANSWER_BYTES_MAX`] bytes. Clients reject oversized messages, no matter how
+//! small the individual responses are.
 //!
-//! A message with very many keys is decoded in parts ([`Batch`]), each when there is memory for it. Later messages do
-//! not wait for it.
+//! A message with very many keys is decoded in parts ([`Batch`]), each of which waits for memory
+//! quota. Later messages do not wait for it.
 //!
-//! When [`limits::STREAM_COMMANDS_MAX`] commands are under way, the next ones are answered that the store is busy. They
-//! are not left on the wire: HTTP/2 takes many small frames that nobody reads for an attack, and closes the connection.
+//! Once [`limits::STREAM_COMMANDS_MAX`] commands are in flight, further commands are rejected with
+//! `ServerIsBusy`. They cannot be left unread for backpressure, because the HTTP/2 layer treats
+//! many small unread frames as an attack and closes the connection.
 
 use std::{
     fmt,
@@ -51,42 +57,45 @@ use crate::kv::{KvService, errors::Answer, feedback};
 type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
 
-/// The answers of one BatchCommands stream.
+/// The response stream of one BatchCommands call.
 pub(crate) struct BatchCommands {
-    /// Every command that may have to wait keeps one.
+    /// Shared with the future of each pending command.
     kv: Arc<KvService>,
     requests: Requests,
-    /// What each message takes of the memory for requests, until all its commands are answered.
+    /// The source of request memory permits. A message holds its permit until all of its commands
+    /// have completed.
     rooms: Rooms,
-    /// `None`: the client may do everything.
+    /// The client's permissions, or `None` if it is unrestricted.
     rights: Option<StreamRights>,
-    /// Messages that wait for room to decode their next part.
+    /// Messages that are waiting for a memory permit to decode their next part.
     undecoded: FuturesUnordered<BoxFuture<'static, (Message, Room)>>,
-    /// The client has closed its side, the connection broke, or the process drains.
+    /// Set when the client has closed its side, the connection has failed, or the process is
+    /// draining.
     ended: bool,
-    /// Why nothing more can be read: a message that can't be decoded or is too large. Said after all answers.
+    /// The error that ended the request stream, such as a malformed or oversized message. It is
+    /// sent after all responses.
     broken: Option<Status>,
-    /// Commands that wait for the disk or for a read pool.
+    /// Commands that are waiting for the disk or the read pool.
     pending: FuturesUnordered<Pending>,
     ready: Answers,
-    /// When the client is told next how the store is.
+    /// The time at which the next health feedback is due.
     feedback_at: Duration,
 }
 
-/// What is left of a message, and the room of its bytes.
+/// The undecoded remainder of a request message, and the memory permit for its bytes.
 struct Message {
     batch: Batch,
     room: Option<Arc<Room>>,
 }
 
-/// Answers that have not left yet.
+/// Responses that are ready to be sent.
 #[derive(Default)]
 struct Answers {
     ids: Vec<u64>,
     replies: Vec<Response>,
-    /// Of the values in them, about.
+    /// The approximate size of the responses' payloads.
     bytes: usize,
-    /// Goes with them.
+    /// Health feedback to attach to the next message.
     feedback: Option<HealthFeedback>,
 }
 
@@ -120,7 +129,7 @@ impl Answers {
     }
 }
 
-/// Bytes of an answer that may have many.
+/// Returns the approximate size of a response, or 0 for response types that are always small.
 fn size(reply: &Reply) -> usize {
     match reply {
         Reply::RawGet(reply) => reply.value.len(),
@@ -138,7 +147,8 @@ fn size(reply: &Reply) -> usize {
 }
 
 impl BatchCommands {
-    /// Answers `requests` from `kv`. Ends when they end and all are answered.
+    /// Creates a stream that serves `requests` from `kv`. It ends once `requests` has ended and all
+    /// responses have been sent.
     pub(crate) fn new(
         kv: KvService,
         requests: Requests,
@@ -159,20 +169,22 @@ impl BatchCommands {
         }
     }
 
-    /// Reads no more messages. What is under way is still answered, also if the connection is gone and nobody listens.
+    /// Stops reading requests because of an error. In-flight commands still run to completion, even
+    /// if the client has disconnected.
     fn break_off(&mut self, status: Status) {
         self.ended = true;
         self.broken.get_or_insert(status);
     }
 
-    /// Whether another message is taken off the wire now.
+    /// Returns true if another request message may be read now.
     fn reads(&self) -> bool {
         !self.ended
             && !self.ready.is_full()
             && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
     }
 
-    /// Starts the parts of a message until one has to wait for memory. `granted` is the room that the first one has waited for.
+    /// Decodes and starts the parts of a message until one has to wait for memory. `granted` is the
+    /// permit for the first part, if that part had to wait.
     fn on_message(
         &mut self,
         mut message: Message,
@@ -193,7 +205,7 @@ impl BatchCommands {
         }
     }
 
-    /// Starts the commands of a part, if the client may send them.
+    /// Checks the client's permissions and starts the commands in one part of a message.
     fn on_part(
         &mut self,
         part: Part,
@@ -214,7 +226,7 @@ impl BatchCommands {
         Ok(())
     }
 
-    /// Answers what can be answered at once, and starts the rest.
+    /// Responds immediately to the commands that allow it, and starts the others.
     fn on_batch(
         &mut self,
         batch: BatchCommandsRequest,
@@ -229,7 +241,8 @@ impl BatchCommands {
         }
         let mut ids = batch.request_ids.into_iter();
         for request in batch.requests {
-            // A batch with fewer ids than requests is malformed; what has no id can't be answered.
+            // A batch with fewer IDs than requests is malformed. Skip the requests without an ID,
+            // which cannot get a response.
             let Some(id) = ids.next() else { break };
             match request.cmd {
                 Some(Command::RawGet(get)) if !self.ready.is_large() => {
@@ -238,11 +251,11 @@ impl BatchCommands {
                             self.ready.push(id, Some(Reply::RawGet(reply)));
                             gets += 1;
                         }
-                        // The leader has to be asked first, or there has to be room for a large value.
+                        // The get has to wait, for example for a ReadIndex or for memory quota.
                         None => self.begin(id, Some(Command::RawGet(get)), room, cx),
                     }
                 }
-                // Clients take note of what goes with the answers.
+                // Also attach the feedback to the batch response, which is where clients read it.
                 Some(Command::GetHealthFeedback(_)) => {
                     let health_feedback = Some(self.kv.health());
                     self.ready.feedback = health_feedback;
@@ -260,8 +273,9 @@ impl BatchCommands {
         }
     }
 
-    /// One view for all raw gets of a batch, taken after every one of them has arrived. `None` if there are none, or if the
-    /// store has failed: each get then reports that itself.
+    /// Returns one view for all raw gets in a batch, taken after they have all arrived. Returns
+    /// `None` if the batch has no raw gets, or if the store has failed. In the latter case each get
+    /// reports the error itself.
     fn view_for_gets(&self, batch: &BatchCommandsRequest) -> Option<View> {
         let keys = batch.requests.iter().filter_map(|request| match &request.cmd {
             Some(Command::RawGet(get)) => Some(&get.key[..]),
@@ -274,7 +288,7 @@ impl BatchCommands {
         Some(view)
     }
 
-    /// Starts a command, unless too many are under way.
+    /// Starts a command, or rejects it if too many are in flight.
     fn begin(
         &mut self,
         id: u64,
@@ -287,11 +301,12 @@ impl BatchCommands {
         self.track(id, started, cx);
     }
 
-    /// Keeps a command only if it has to wait: reads mostly do not.
+    /// Polls a started command once, and keeps it as pending only if it has to wait. Most reads
+    /// complete immediately.
     fn track(&mut self, id: u64, started: Started, cx: &mut Context<'_>) {
         match started {
             Started::Answered(reply) => self.ready.push(id, reply),
-            // What is ready is to leave first.
+            // Send the buffered responses before producing more.
             Started::Pending(future) if self.ready.is_large() => self.pending.push(future),
             Started::Pending(mut future) => match future.as_mut().poll(cx) {
                 Poll::Ready((id, reply)) => self.ready.push(id, Some(reply)),
@@ -300,7 +315,7 @@ impl BatchCommands {
         }
     }
 
-    /// Starts one command, or answers it with `refusal`.
+    /// Starts one command, or responds with `rejection` if that is set.
     fn start(
         &self,
         id: u64,
@@ -338,17 +353,17 @@ impl BatchCommands {
     }
 }
 
-/// What is answered to a command when too many are under way.
+/// Returns the error for a command that exceeds the stream's in-flight limit.
 fn too_many() -> Error {
-    let reason = "too many commands of this stream are under way".to_owned();
+    let reason = "too many commands in flight on this stream".to_owned();
     RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
 }
 
-/// What became of a command.
+/// The result of starting a command.
 enum Started {
-    /// Its answer; `None` is the answer to a command that this server does not know.
+    /// The command has completed. `None` is the empty response to an unknown command.
     Answered(Option<Reply>),
-    /// It may have to wait for the disk or for a read pool.
+    /// The command may have to wait for the disk or the read pool.
     Pending(Pending),
 }
 
@@ -390,7 +405,8 @@ impl Stream for BatchCommands {
             if this.ended && this.pending.is_empty() && this.undecoded.is_empty() {
                 return Poll::Ready(this.broken.take().map(Err));
             }
-            // Commands that were just started have been polled above and wake this task; nothing moved: wait.
+            // All pending futures have been polled and will wake this task, so it is safe to wait
+            // if there was no progress.
             if !moved {
                 return Poll::Pending;
             }

@@ -1,4 +1,5 @@
-//! `deadlock.Deadlock`: the stores ask the one that keeps the graph of who waits for whom.
+//! The `deadlock.Deadlock` service. Stores send their lock waits to the store that holds the
+//! cluster's wait-for graph.
 
 use futures_util::StreamExt;
 use proto::deadlock::{
@@ -14,7 +15,7 @@ use crate::{
     workers::deadlock_detector::DeadlockDetector,
 };
 
-/// The service of one store.
+/// A store's deadlock detection service.
 #[derive(Clone, Debug)]
 pub(crate) struct DeadlockService {
     detector: DeadlockDetector,
@@ -35,7 +36,8 @@ impl Deadlock for DeadlockService {
         Ok(Response::new(WaitForEntriesResponse { entries }))
     }
 
-    /// Takes edges, and answers those that would close a circle. What a stream has put in goes with it.
+    /// Applies a stream of wait-for graph updates, and responds to each edge that would create a
+    /// cycle. The edges that a stream added are removed when it ends.
     async fn detect(
         &self,
         request: Request<Streaming<DeadlockRequest>>,
@@ -45,7 +47,7 @@ impl Deadlock for DeadlockService {
             let answer = match request {
                 Err(status) => Some(Err(status)),
                 Ok(_) if !detector.leads() => {
-                    let message = "this store does not lead the first region";
+                    let message = "this store is not the deadlock detector: it does not lead the first region";
                     Some(Err(Status::failed_precondition(message)))
                 }
                 Ok(request) => {

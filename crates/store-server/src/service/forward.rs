@@ -1,8 +1,12 @@
-//! Calls that a client asks this store to pass on, because it does not reach the store that they are for.
+//! Request forwarding. A client that cannot reach a store can send its calls through another store.
 //!
-//! The header `tikv-forwarded-host` has the address of that store. The call goes on as it is, streams included, and what that
-//! store says comes back, also that it is not there. Only stores of the cluster are called: a store is no way into a network.
-//! It lends no rights either: the other store looks at those of whoever has sent the call.
+//! The `tikv-forwarded-host` header holds the address of the target store. The call is forwarded
+//! unchanged, including streams, and the target's response or the connection error is returned to
+//! the client.
+//!
+//! Calls are forwarded only to stores of this cluster, so that a store cannot be used as an open
+//! proxy. Forwarding grants no extra permissions, because the target authorizes the original
+//! caller.
 
 use std::{
     collections::BTreeMap,
@@ -17,19 +21,19 @@ use types::limits;
 
 use crate::scheduler_client::SchedulerClient;
 
-/// Names the store that a call is for.
+/// The header that holds the address of a call's target store.
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-host");
 
-/// Passes calls on. Clones share connections.
+/// Forwards calls to other stores. Clones share the connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Forwarding(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     placement: SchedulerClient,
-    /// What others dial to reach this store.
+    /// This store's advertised address.
     own: String,
-    /// One connection to each store that was asked for.
+    /// One cached channel per target address.
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
@@ -38,14 +42,15 @@ impl Forwarding {
         Forwarding(Arc::new(Inner { placement, own, channels: Mutex::default() }))
     }
 
-    /// The address of the store that a call is for, if it is not this one.
+    /// Returns the address to forward `request` to, or `None` if it is meant for this store.
     pub(crate) fn target<B>(&self, request: &Request<B>) -> Option<String> {
         let target = request.headers().get(FORWARDED_HOST)?;
         let target = String::from_utf8_lossy(target.as_bytes());
         (!target.is_empty() && target != self.0.own).then(|| target.into_owned())
     }
 
-    /// Passes a call on to the store at `target`, which is told of no other.
+    /// Forwards a call to the store at `target`. The forwarding header is removed, so the call is
+    /// not forwarded again.
     pub(crate) async fn call(
         &self,
         target: String,
@@ -57,7 +62,7 @@ impl Forwarding {
         };
         request.headers_mut().remove(FORWARDED_HOST);
         pass_on(channel, request).await.unwrap_or_else(|why| {
-            Status::unavailable(format!("the store at {target} does not answer: {why}")).into_http()
+            Status::unavailable(format!("cannot forward request to the store at {target}: {why}")).into_http()
         })
     }
 
@@ -67,12 +72,12 @@ impl Forwarding {
         }
         let known = self.0.placement.stores().await.map_err(|error| {
             Status::unavailable(format!(
-                "the scheduler does not say which stores there are: {error}"
+                "cannot fetch the store list from the scheduler: {error}"
             ))
         })?;
         if !known.iter().any(|(_, address)| address == target) {
             let why =
-                format!("calls are passed on to stores of this cluster only, not to {target}");
+                format!("cannot forward request to {target}: it is not a store of this cluster");
             return Err(Status::invalid_argument(why));
         }
         let security = self.0.placement.security();

@@ -1,8 +1,8 @@
-//! The gRPC services of a store, and its HTTP status port.
+//! A store's gRPC services and HTTP status server.
 //!
-//! [`mux`] routes a request to its service. [`tikv`], [`batch_commands`] and [`tinykv`] serve clients by calling
-//! [`crate::kv`]. Other stores call [`deadlock`], the scheduler calls [`presence`] and [`recovery`], and backups call
-//! [`raw_export`] and [`txn_export`].
+//! [`mux`] routes each request to its service. [`tikv`], [`batch_commands`] and [`tinykv`] serve
+//! clients by calling [`crate::kv`]. Other stores call [`deadlock`], the scheduler calls
+//! [`presence`] and [`recovery`], and backups call [`raw_export`] and [`txn_export`].
 
 mod batch_commands;
 pub(crate) mod deadlock;

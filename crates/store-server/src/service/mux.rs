@@ -36,10 +36,10 @@ use super::{
 };
 use crate::transport::Receiver;
 
-/// The services on a store's port.
+/// The services on a store's gRPC port.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreMux {
-    /// For calls to [`tikv`](StoreMux::tikv) that are meant for another store.
+    /// Forwards calls to the [`tikv`](StoreMux::tikv) service that are addressed to another store.
     pub(crate) forwarding: Forwarding,
     pub(crate) tikv: TikvServer<TikvService>,
     pub(crate) tinykv: TinyKvServer<TinyKvService>,
@@ -52,7 +52,7 @@ pub(crate) struct StoreMux {
 }
 
 impl StoreMux {
-    /// What a client may ask the health of.
+    /// The service names that the gRPC health check accepts.
     pub(crate) const SERVICES: &[&str] = &["tikvpb.Tikv", "tinykvpb.TinyKv"];
 
     fn answer(&self, request: Request<Incoming>) -> ResponseFuture {
@@ -76,8 +76,9 @@ impl StoreMux {
     }
 }
 
-/// A store's port from the moment on at which the store asks for its place in the cluster. It says who is there; all other
-/// requests wait until it serves. Clones are the same.
+/// The startup gate for a store's gRPC port. The port opens before the store registers with the
+/// scheduler. The gate serves the Presence service immediately, and holds all other requests until
+/// the store is ready. Clones share the same gate.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreGate(Arc<Gate>);
 
@@ -88,15 +89,15 @@ struct Gate {
 }
 
 impl StoreGate {
-    /// A port on which nothing is served yet.
+    /// Creates a closed gate that serves only `presence`.
     pub(crate) fn new(presence: PresenceService) -> StoreGate {
         let (presence, services) = (PresenceServer::new(presence), SetOnce::new());
         StoreGate(Arc::new(Gate { presence, services }))
     }
 
-    /// Serves from now on.
+    /// Opens the gate and starts routing requests to `services`.
     pub(crate) fn open(&self, services: StoreMux) {
-        self.0.services.set(services).expect("a store begins to serve once");
+        self.0.services.set(services).expect("the startup gate should be opened only once");
     }
 }
 

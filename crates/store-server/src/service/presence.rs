@@ -1,15 +1,18 @@
-//! `tinykv.internal.Presence`: who answers at a store's address. The scheduler asks before it sends others there.
+//! The `tinykv.internal.Presence` service, which identifies the store process that is listening at
+//! an address. The scheduler calls it to verify the address before it directs clients and other
+//! stores there.
 
 use proto::internal::{WhoIsThereRequest, WhoIsThereResponse, presence_server::Presence};
 use tonic::{Request, Response, Status};
 use types::{ClusterId, StoreId};
 
-/// The service of one process of a store.
+/// The Presence service of one store process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PresenceService {
     pub(crate) cluster_id: ClusterId,
     pub(crate) store_id: StoreId,
-    /// Drawn when the process was started: a copy of the store has another one.
+    /// A random number chosen at startup. It distinguishes this process from one that runs on a
+    /// copy of the same data.
     pub(crate) start: u64,
 }
 

@@ -1,5 +1,6 @@
-//! `tinykv.internal.RawExport`: the raw data of a region as they are at one moment, for backups. They take more than one
-//! answer may have, and end at moments that no scan of TiKV's tells.
+//! The `tinykv.internal.RawExport` service, which streams a consistent snapshot of a region's raw
+//! data for backups. RawScan is not sufficient for this: a region does not fit in one response, and
+//! TiKV's scans do not return expiry times.
 
 use std::collections::VecDeque;
 
@@ -12,11 +13,11 @@ use types::{Cf, KeyRange, RequestContext};
 
 use crate::kv::{errors::Answer, reads::Reads};
 
-/// Bytes of one part: long enough that the change of threads for each costs nothing, short enough that a slow reader holds
-/// little memory.
+/// The size of one part in bytes. It is large enough to amortize the switch to the read pool, and
+/// small enough that a slow reader holds little memory.
 const PART_BYTES: usize = 1 << 20;
 
-/// The service of a store.
+/// A store's raw export service.
 #[derive(Clone, Debug)]
 pub(crate) struct RawExportService {
     storage: Storage,
@@ -54,13 +55,13 @@ impl RawExport for RawExportService {
     }
 }
 
-/// A region that is being read.
+/// The state of an export in progress.
 struct Export {
     reads: Reads,
-    /// Its moment.
+    /// The snapshot that all parts are read from.
     view: View,
     context: RequestContext,
-    /// What is still to be read.
+    /// The column families and ranges that remain to be read.
     left: VecDeque<(Cf, KeyRange)>,
 }
 
@@ -73,7 +74,7 @@ impl Export {
             view.metered(allowed.meter).raw_page(&context, cf, &wanted, PART_BYTES)
         });
         let RawPage { pairs, goes_on } = match read.await {
-            // A part is small: its memory is not counted.
+            // Parts are small, so release the memory reservation right away.
             Ok((page, _)) => page,
             Err(error) => {
                 self.left.clear();

@@ -1,4 +1,6 @@
-//! `tinykv.internal.StoreRecovery`: a store says what it has, when others have lost what they knew.
+//! The `tinykv.internal.StoreRecovery` service, used to recover from quorum loss or a lost
+//! scheduler. It lists a store's regions, and can force a leader for a region or recreate the
+//! region empty.
 
 use futures_util::{StreamExt, stream};
 use proto::{
@@ -14,11 +16,11 @@ use storage::Storage;
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::Region;
 
-/// The service of a store.
+/// A store's recovery service.
 #[derive(Clone, Debug)]
 pub(crate) struct RecoveryService {
     storage: Storage,
-    /// The store, as it registers.
+    /// The store's registration metadata.
     store: metapb::Store,
 }
 
@@ -27,18 +29,19 @@ impl RecoveryService {
         RecoveryService { storage, store }
     }
 
-    /// Refuses who means another cluster; 0 means whichever this is.
+    /// Rejects a request that is addressed to another cluster. A cluster ID of 0 matches any
+    /// cluster.
     fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         let own = self.storage.ident().cluster_id;
         if cluster_id == 0 || cluster_id == own.0 {
             Ok(())
         } else {
-            let message = format!("this store is of cluster {own}, not of {cluster_id}");
+            let message = format!("this store belongs to cluster {own}, but the request is for cluster {cluster_id}");
             Err(Status::failed_precondition(message))
         }
     }
 
-    /// Has something done to a region; returns when it is begun.
+    /// Submits a recovery request for a region. Returns once the recovery has started.
     async fn order(
         &self,
         order: RegionOrder,
@@ -46,10 +49,10 @@ impl RecoveryService {
     ) -> Result<Response<OrderTaken>, Status> {
         self.check_cluster(order.cluster_id)?;
         let (Some(region), Some(epoch)) = (order.region, order.epoch) else {
-            return Err(Status::invalid_argument("the region or its epoch is missing"));
+            return Err(Status::invalid_argument("recovery request is missing the region or its epoch"));
         };
         let (region, epoch) = (convert::region(region), convert::epoch(&epoch));
-        tracing::warn!(region = region.id.0, %epoch, after = %region.epoch, "a region without a majority is brought back");
+        tracing::warn!(region = region.id.0, %epoch, after = %region.epoch, "starting unsafe recovery of region without quorum");
         let begun = self.storage.recover_region(region.id, epoch, kind(region)).await;
         match begun {
             Ok(()) => Ok(Response::new(OrderTaken {})),

@@ -1,4 +1,5 @@
-//! The status port of a store: probes, metrics, TiKV's `/status` and `/config`, and `/compact`.
+//! A store's HTTP status server. It serves health probes, metrics, TiKV's `/status` and `/config`,
+//! and `/compact`.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use serde_json::json;
 use storage::Storage;
 use tokio::sync::Mutex;
 
-/// The paths of the status port.
+/// Builds the routes of the status server.
 pub(crate) fn router(
     probes: Probes,
     config: Arc<Config>,
@@ -39,7 +40,7 @@ pub(crate) fn router(
             }))
         }
     };
-    // Clients read storage.api-version here; it is a number in TiKV.
+    // Clients read TiKV's numeric `storage.api-version` setting from this endpoint.
     let config = move || {
         let mut shown = shown.clone();
         let version = match config.storage.api {
@@ -61,10 +62,11 @@ pub(crate) fn router(
         .route("/compact", post(compact))
 }
 
-/// Merges all data of the engine, and answers when that is done. It goes on if the caller does not wait. One at a time.
+/// Compacts all data in the engine and responds when it is done. The compaction continues if the
+/// client disconnects. Only one manual compaction can run at a time.
 async fn compact(engine: Arc<dyn Engine>, under_way: Arc<Mutex<()>>) -> Response {
     let Ok(turn) = under_way.try_lock_owned() else {
-        return (StatusCode::CONFLICT, "it is being compacted already\n").into_response();
+        return (StatusCode::CONFLICT, "a compaction is already in progress\n").into_response();
     };
     let compacted = tokio::task::spawn_blocking(move || {
         let _turn = turn;

@@ -1,6 +1,8 @@
-//! `tikvpb.Tikv` over tonic: unary calls and the BatchCommands stream. Thin callers of [`KvService`].
+//! The `tikvpb.Tikv` gRPC service, with its unary calls and the BatchCommands stream. The methods
+//! are thin wrappers around [`KvService`].
 //!
-//! The unary calls are generated from [`rpc::kv_methods`]. A method that is neither there nor here returns UNIMPLEMENTED.
+//! The unary calls are generated from [`rpc::kv_methods`]. A method that is neither in that table
+//! nor defined here returns UNIMPLEMENTED.
 
 use std::pin::pin;
 
@@ -23,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use super::batch_commands::BatchCommands;
 use crate::kv::{KvService, errors::Answer};
 
-/// The service of a store, as every TiKV client calls it.
+/// A store's implementation of the TiKV client API.
 #[derive(Clone, Debug)]
 pub(crate) struct TikvService {
     kv: KvService,
@@ -36,7 +38,7 @@ impl TikvService {
     }
 }
 
-/// The messages that the table of RPCs names.
+/// The message types that the [`rpc::kv_methods`] table refers to.
 mod messages {
     pub(super) use proto::{
         coprocessor::{Request as CoprocessorRequest, Response as CoprocessorResponse},

@@ -1,6 +1,13 @@
-//! `tinykvpb.TinyKv`: the course's family. The messages are TiKV's where the wire agrees; RawScan, CheckTxnStatus and two
-//! numbers of a mutation's `op` differ. CheckTxnStatus rolls back what it does not find, and a lock's time is over a
-//! millisecond earlier. A commit of what was never prewritten is an error, or, with `compat.tinykv-commit-missing`, none.
+//! The `tinykvpb.TinyKv` service, which is the API of the TinyKV course.
+//!
+//! It reuses TiKV's messages where the wire format is the same. The differences from TiKV are:
+//!
+//! - RawScan and CheckTxnStatus have their own messages.
+//! - Two values of a mutation's `op` are swapped.
+//! - CheckTxnStatus always rolls back a transaction that it does not find.
+//! - Locks expire one millisecond earlier.
+//! - With `compat.tinykv-commit-missing`, committing a key that was never prewritten succeeds
+//!   instead of failing.
 
 use std::pin::pin;
 
@@ -11,11 +18,11 @@ use txn::commands::TtlRule;
 
 use crate::kv::{KvService, errors::Answer, txn::OnMissing};
 
-/// The service of a store, as the course's clients call it.
+/// A store's implementation of the TinyKV course API.
 #[derive(Clone, Debug)]
 pub(crate) struct TinyKvService {
     kv: KvService,
-    /// What a commit of a key that was never prewritten is answered.
+    /// How to respond to a commit of a key that was never prewritten.
     on_missing: OnMissing,
 }
 
@@ -63,7 +70,8 @@ impl TinyKv for TinyKvService {
             ..kvrpcpb::RawScanRequest::default()
         });
         let scanned = self.kv.times().timed(KvMethod::RawScan, pin!(answer)).await;
-        // TiKV reports a text as one pair with an abort; the course has a field for it.
+        // TiKV's response carries an error as a pair with an abort. Move it to the `error` field of
+        // the course's response.
         let (failed, kvs): (Vec<_>, Vec<_>) =
             scanned.kvs.into_iter().partition(|pair| pair.error.is_some());
         let error = failed
@@ -124,7 +132,8 @@ impl TinyKv for TinyKvService {
                 primary_key: request.primary_key,
                 lock_ts: request.lock_ts,
                 current_ts: request.current_ts,
-                // The course's clients know no transaction that is still to come.
+                // The course's clients cannot handle TxnNotFound, so always roll back a missing
+                // transaction.
                 rollback_if_not_exist: true,
                 ..kvrpcpb::CheckTxnStatusRequest::default()
             },
@@ -132,7 +141,7 @@ impl TinyKv for TinyKvService {
         );
         let status = self.kv.times().timed(KvMethod::KvCheckTxnStatus, pin!(answer)).await;
         if let Some(error) = &status.error {
-            // The course's answer has no place for it.
+            // The course's response has no error field.
             return Err(Status::failed_precondition(format!("{error:?}")));
         }
         status.into_unary().map(|answer| {
@@ -173,7 +182,8 @@ impl TinyKv for TinyKvService {
     }
 }
 
-/// TiKV's number for a mutation's `op`: the course has Rollback and Lock the other way round.
+/// Converts a mutation's `op` from the course's numbering to TiKV's. The values of Rollback and
+/// Lock are swapped.
 fn op_of_the_course(op: i32) -> i32 {
     match kvrpcpb::Op::try_from(op) {
         Ok(kvrpcpb::Op::Lock) => kvrpcpb::Op::Rollback.into(),

@@ -1,4 +1,5 @@
-//! `tinykv.internal.TxnExport`: which transactional keys were written since a version. A backup reads only these.
+//! The `tinykv.internal.TxnExport` service, which lists the transactional keys written since a
+//! given timestamp. An incremental backup reads only those keys.
 
 use std::pin::pin;
 
@@ -12,10 +13,11 @@ use types::{KeyRange, Region, RegionError, TimeStamp, limits};
 
 use crate::kv::{KvService, errors::Answer, reads::Allowed};
 
-/// Keys of one answer. Who asks reads their values then, and holds both in memory.
+/// The maximum number of keys per response. The caller then reads their values, and holds the keys
+/// and values in memory.
 const KEYS: usize = 1024;
 
-/// The service of a store.
+/// A store's transactional export service.
 #[derive(Clone, Debug)]
 pub(crate) struct TxnExportService(pub(crate) KvService);
 
@@ -34,7 +36,8 @@ impl TxnExport for TxnExportService {
                 let range = asked.intersect(&storage::user_range(region));
                 txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS)
             };
-        // As for a read: nobody commits at or below `until` from now on who is not seen here.
+        // Treat this as a read at `until`, so that any transaction that can still commit at or
+        // below `until` is visible here.
         let found = kv.read_as_of(context, until, wanted, read);
         WrittenResponse::into_unary(match self.0.known(pin!(found)).await {
             Ok((Ok(found), _)) => WrittenResponse {
@@ -43,7 +46,8 @@ impl TxnExport for TxnExportService {
                 next_key: found.next.unwrap_or_default(),
                 ..WrittenResponse::default()
             },
-            // Somebody is about to lock a key. He is through in a moment.
+            // A transaction is in the middle of locking a key. This is brief, so ask the client to
+            // retry.
             Ok((Err(error), _)) => {
                 let (reason, retry_after) = (error.to_string(), limits::RETRY_READS_AFTER);
                 WrittenResponse::failed(&RegionError::ServerIsBusy { reason, retry_after }.into())

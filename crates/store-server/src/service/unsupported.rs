@@ -1,6 +1,7 @@
-//! Commands of BatchCommands that clients send and this version does not have: each is refused in its own answer.
+//! Responses to BatchCommands commands that clients send but this version does not support.
 //!
-//! An answer without content looks like a store that fails, and has clients probe it until their time is over.
+//! Each command is rejected with an error in its own response type. An empty response would look
+//! like a failing store, and clients would keep probing it until they time out.
 
 use proto::{
     kvrpcpb::{
@@ -16,13 +17,13 @@ use types::Code;
 
 use rpc::convert::with_remedy;
 
-/// The refusal of `command`; `None`: nobody knows what it is.
+/// Builds the response to an unsupported `command`. Returns `None` if the command is unknown.
 pub(crate) fn refuse(command: &Command) -> Option<Reply> {
     let pipelined = || KeyError {
-        abort: with_remedy("pipelined transactions are not served", Code::Unsupported),
+        abort: with_remedy("pipelined transactions are not supported", Code::Unsupported),
         ..KeyError::default()
     };
-    let flashback = || with_remedy("flashback is not served", Code::Unsupported);
+    let flashback = || with_remedy("flashback is not supported", Code::Unsupported);
     Some(match command {
         Command::Flush(_) => {
             Reply::Flush(FlushResponse { errors: vec![pipelined()], ..Default::default() })
@@ -40,7 +41,8 @@ pub(crate) fn refuse(command: &Command) -> Option<Reply> {
             let answer = FlashbackToVersionResponse { error: flashback(), ..Default::default() };
             Reply::FlashbackToVersion(answer)
         }
-        // It tells of a transaction what a store finds out by itself.
+        // This is only a hint about a transaction's status, which the store can determine itself.
+        // Acknowledge it.
         Command::BroadcastTxnStatus(_) => {
             Reply::BroadcastTxnStatus(BroadcastTxnStatusResponse::default())
         }

@@ -1,12 +1,16 @@
-//! The task that carries messages to one store.
+//! The task that sends messages to one store.
 //!
-//! It dials when there is something to say, and sends until the connection ends. Then it drops what waits, tells the
-//! leaders among the senders, and waits, longer each time, before it dials again; a store that has come back and speaks
-//! first is dialled at once. The address is asked for again when dialling fails: a store that restarts elsewhere is
-//! found, and a scheduler that is away does no harm while the address stays.
+//! The task connects when there are messages to send, and sends until the connection fails. It then
+//! drops the queued messages, tells the affected leaders that their followers are unreachable, and
+//! reconnects with exponential backoff. An incoming stream from the remote store ends the backoff
+//! early.
 //!
-//! Batches are made when the connection has room for one: whatever waits then leaves together, and HTTP/2's windows hold
-//! back no more than one batch.
+//! The address is resolved again only after a connection attempt fails or is rejected. This finds a
+//! store that has restarted at a new address, and tolerates a scheduler outage as long as the
+//! address is unchanged.
+//!
+//! A batch is built only when the connection can accept one, and takes as many queued messages as
+//! fit. HTTP/2 flow control therefore holds back at most one batch.
 
 use std::{
     pin::{Pin, pin},
@@ -36,27 +40,27 @@ use super::{
     wire,
 };
 
-/// The connection to one store, made again as often as it takes.
+/// The connection to one store, which is re-established whenever it fails.
 #[derive(Debug)]
 pub(super) struct Connection {
     shared: Arc<Shared>,
     addresses: Arc<dyn Addresses>,
     outbox: Arc<Outbox>,
     backoff: Backoff,
-    /// Where the store was last.
+    /// The store's last known address.
     address: Option<String>,
-    /// Whether it may be elsewhere by now.
+    /// Whether the address must be resolved again before the next attempt.
     is_stale: bool,
-    /// What was last said of the connection, so that it is not said again.
+    /// The last error that was logged, used to suppress duplicates.
     logged: Option<String>,
 }
 
-/// Why a connection ended.
+/// The reason that a connection ended.
 #[derive(Debug)]
 enum Ended {
-    /// Nobody could be reached.
+    /// The connection could not be established.
     NotConnected(String),
-    /// It was a connection for so long, and broke or was ended.
+    /// The stream failed or was closed after being connected for the given duration.
     Broken(Status, Duration),
 }
 
@@ -78,7 +82,7 @@ impl Connection {
         }
     }
 
-    /// Carries messages until the end of the transport.
+    /// Sends messages until the transport stops.
     pub(super) async fn run(mut self) {
         let (shared, outbox) = (self.shared.clone(), self.outbox.clone());
         let stopped = pin!(shared.stopped());
@@ -101,7 +105,8 @@ impl Connection {
         }
     }
 
-    /// Where to dial, and when, after this end; and says it to people once.
+    /// Updates the backoff and marks the address as stale, depending on how the connection ended.
+    /// Logs the error unless it is a repeat.
     fn learn(&mut self, ended: &Ended) {
         let problem = match ended {
             Ended::NotConnected(problem) => {
@@ -121,7 +126,7 @@ impl Connection {
         };
         if self.logged.as_ref() != Some(&problem) {
             let address = self.address.as_deref().unwrap_or("unknown");
-            tracing::warn!(store = %self.outbox.store(), address, problem, "no connection to a store");
+            tracing::warn!(store = %self.outbox.store(), address, problem, "store disconnected or unreachable");
             self.logged = Some(problem);
         }
     }
@@ -135,10 +140,11 @@ impl Connection {
         let mut client = StoreTransportClient::new(channel);
         let hello = self.shared.hello(self.outbox.store());
         let batches = Batches::new(self.outbox.clone(), self.shared.counters.clone(), hello);
-        // The answer comes when the stream ends; what does not fit meanwhile is told now and then.
+        // The call returns only when the stream ends. Until then, periodically report messages
+        // dropped from a full queue.
         let call = pin!(client.messages(batches));
         let status = match select(call, pin!(self.tell_what_is_lost())).await {
-            Either::Left((Ok(_), _)) => Status::unavailable("the store has stopped"),
+            Either::Left((Ok(_), _)) => Status::unavailable("remote store stopped"),
             Either::Left((Err(status), _)) => status,
             Either::Right((never, _)) => match never {},
         };
@@ -149,7 +155,7 @@ impl Connection {
         if self.address.is_none() || self.is_stale {
             match self.addresses.address(self.outbox.store()).await {
                 Ok(address) => self.address = Some(address),
-                // Nobody knows better: it may be where it was.
+                // The scheduler is unavailable, so try the last known address.
                 Err(error) if is_away(error.code) && self.address.is_some() => {}
                 Err(error) => return Err(error.to_string()),
             }
@@ -167,7 +173,7 @@ impl Connection {
         }
     }
 
-    /// Tells the store's peers whom their messages did not reach.
+    /// Tells local peers which remote peers their messages failed to reach.
     fn tell_lost(&self) {
         let lost = self.outbox.take_lost();
         let Some(running) = self.shared.running() else { return };
@@ -177,10 +183,11 @@ impl Connection {
     }
 }
 
-/// Opens a connection to a store.
+/// Opens a connection to the store at `address`.
 ///
 /// # Errors
-/// Why there is none.
+/// Returns a description of the failure if the address is invalid, or if connecting fails or times
+/// out.
 pub(super) async fn dial(address: &str, security: &Security) -> Result<Channel, String> {
     let way = Way::to(address, limits::TRANSPORT_DIAL_TIMEOUT, security)
         .map_err(|error| error.to_string())?
@@ -192,27 +199,28 @@ pub(super) async fn dial(address: &str, security: &Security) -> Result<Channel, 
     match timeout(limits::TRANSPORT_DIAL_TIMEOUT, way.connect()).await {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => Err(innermost(&error)),
-        Err(_) => Err("it does not answer".to_owned()),
+        Err(_) => Err("connection attempt timed out".to_owned()),
     }
 }
 
-/// Whether the scheduler could not be asked.
+/// Returns true if `code` means that the scheduler could not be reached.
 fn is_away(code: Code) -> bool {
     matches!(code, Code::SchedulerUnreachable | Code::TlsMismatch | Code::CertificateRefused)
 }
 
-/// Whether the receiver is another one than was meant, or one that will not speak with this store.
+/// Returns true if the receiver rejected the stream because it is a different store or is
+/// incompatible with this one.
 fn is_refusal(status: &Status) -> bool {
     matches!(status.code(), GrpcCode::FailedPrecondition | GrpcCode::Unimplemented)
 }
 
-/// The batches of one stream, made when the connection takes them.
+/// The request stream of one connection. Each batch is built when the connection polls for it.
 struct Batches {
     outbox: Arc<Outbox>,
     counters: Arc<Counters>,
     stream: u64,
     hello: Option<StreamHello>,
-    /// Reused.
+    /// A buffer that is reused between batches.
     messages: Vec<StoreMessage>,
 }
 
@@ -250,8 +258,7 @@ impl Stream for Batches {
     }
 }
 
-/// How long to wait before the next attempt: twice as long as before it, within limits, and not at the same time as
-/// everybody else.
+/// Bounded exponential backoff, with jitter so that stores do not all reconnect at once.
 #[derive(Debug)]
 struct Backoff {
     next: Duration,
@@ -278,10 +285,10 @@ impl Backoff {
     }
 }
 
-/// Asks the scheduler where a store is, and dials it.
+/// Resolves a store's address through the scheduler and connects to it.
 ///
 /// # Errors
-/// Why there is no connection.
+/// Returns a description of the failure if the address cannot be resolved or connecting fails.
 pub(super) async fn dial_store(
     addresses: &dyn Addresses,
     store: StoreId,

@@ -1,66 +1,67 @@
-//! What the transport has done, counted. Read by `node/metrics.rs`.
+//! Transport counters, which `node/metrics.rs` exports.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Something that is counted.
+/// Identifies one transport counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Counter {
-    /// Messages that were given to a connection.
+    /// Messages handed to a connection.
     Sent,
-    /// The batches that they left in.
+    /// Message batches sent.
     SentBatches,
-    /// The bytes of those.
+    /// Payload bytes of the batches sent.
     SentBytes,
-    /// Messages that found their queue full.
+    /// Outgoing messages dropped because their queue was full.
     DroppedFull,
-    /// Messages for a store that was not there.
+    /// Outgoing messages dropped because the destination store was disconnected.
     DroppedDisconnected,
-    /// Messages that can't be sent at all: a bug.
+    /// Outgoing messages dropped because they can never be sent. This indicates a bug.
     DroppedInvalid,
-    /// Messages that arrived whole.
+    /// Valid messages received.
     Received,
-    /// The batches that they came in.
+    /// Message batches received.
     ReceivedBatches,
-    /// The bytes of those.
+    /// Payload bytes of the batches received.
     ReceivedBytes,
-    /// Messages that the store had no room for.
+    /// Received messages dropped because the raftstore could not accept them.
     ReceivedDropped,
-    /// Batches and parts of snapshots whose checksum was wrong.
+    /// Batches and snapshot parts received with a checksum mismatch.
     Damaged,
-    /// Streams that were refused: of another cluster, for another store, of another version, or not understood.
+    /// Incoming streams rejected because of a wrong cluster, store or protocol version, or a
+    /// malformed message.
     Refused,
-    /// Streams to other stores that ended, or could not be begun.
+    /// Outgoing streams that disconnected or failed to connect.
     Disconnects,
-    /// Snapshots that arrived at another store.
+    /// Snapshots sent successfully.
     SnapshotsSent,
-    /// Snapshots that did not.
+    /// Snapshots that failed to send.
     SnapshotsNotSent,
-    /// Bytes of snapshots that were sent, whole or not.
+    /// Snapshot bytes sent, including failed transfers.
     SnapshotBytesSent,
-    /// Snapshots that arrived here.
+    /// Snapshots received successfully.
     SnapshotsReceived,
-    /// Snapshots that did not, or had no place.
+    /// Incoming snapshots that failed or were rejected.
     SnapshotsNotReceived,
-    /// Bytes of snapshots that arrived here, whole or not.
+    /// Snapshot bytes received, including failed transfers.
     SnapshotBytesReceived,
 }
 
-/// How many there are.
+/// The number of [`Counter`] variants.
 pub(crate) const COUNTERS: usize = Counter::SnapshotBytesReceived as usize + 1;
 
-/// A number for each [`Counter`].
+/// The current value of each [`Counter`].
 #[derive(Debug, Default)]
 pub(crate) struct Counters([AtomicU64; COUNTERS]);
 
 impl Counters {
-    /// Adds to a counter.
+    /// Adds `count` to a counter.
     pub(crate) fn add(&self, counter: Counter, count: u64) {
         if 0 < count {
             self.0[counter as usize].fetch_add(count, Ordering::Relaxed);
         }
     }
 
-    /// What has been counted so far.
+    /// Returns a counter's current value.
     pub(crate) fn get(&self, counter: Counter) -> u64 {
         self.0[counter as usize].load(Ordering::Relaxed)
     }

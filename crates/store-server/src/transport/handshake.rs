@@ -1,8 +1,10 @@
-//! Who speaks, to whom, in which cluster: said first on every stream, and refused if it is not so.
+//! The transport handshake. Each stream starts with a hello that identifies the cluster, the sender
+//! and the receiver, and the stream is rejected on any mismatch.
 //!
-//! An address may be that of another store than it was (a port used again, a data directory that was copied), or of
-//! another cluster. Messages of a wrong store in a Raft group would break what its votes rest on. So would two processes
-//! that speak for one store: once the later one has spoken, nobody listens to the earlier one any more.
+//! An address can come to belong to a different store or cluster, for example when a port is reused
+//! or a data directory is copied. Messages from the wrong store would break the safety of Raft
+//! elections, and so would two processes that act as the same store. Once a newer incarnation of a
+//! store has connected, streams from its older incarnations are rejected.
 
 use std::{
     collections::BTreeMap,
@@ -18,33 +20,34 @@ use types::{ClusterId, StoreId};
 
 use super::{Shared, wire};
 
-/// Senders of which something is remembered. Beyond them refusals are not logged, and processes not told apart.
+/// The maximum number of senders to track. For any further senders, rejections are not logged and
+/// incarnations are not compared.
 const REMEMBERED: usize = 1000;
 
-/// Who speaks on a stream.
+/// The store process that sends on a stream.
 #[derive(Debug)]
 pub(super) struct Speaker {
     pub(super) store: StoreId,
     incarnation: u64,
-    /// That of the latest process of the same store that has spoken.
+    /// The newest incarnation of this store that has connected.
     latest: Arc<AtomicU64>,
 }
 
 impl Speaker {
-    /// Refuses to listen any longer once a later process speaks for the same store.
+    /// Checks that no newer incarnation of the sending store has connected.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION.
+    /// Returns FAILED_PRECONDITION if this sender has been superseded.
     pub(super) fn check(&self) -> Result<(), Status> {
         if self.latest.load(Ordering::Relaxed) <= self.incarnation {
             return Ok(());
         }
         let store = self.store;
-        Err(Status::failed_precondition(format!("a later process speaks for store {store}")))
+        Err(Status::failed_precondition(format!("a newer process of store {store} has connected")))
     }
 }
 
-/// The latest process of each store that has spoken.
+/// The newest known incarnation of each sending store.
 #[derive(Debug, Default)]
 pub(super) struct Speakers(Mutex<BTreeMap<StoreId, Arc<AtomicU64>>>);
 
@@ -67,7 +70,7 @@ impl Speakers {
 }
 
 impl Shared {
-    /// What this store says first to another one.
+    /// Builds the hello for a stream to the store `to`.
     pub(super) fn hello(&self, to: StoreId) -> StreamHello {
         StreamHello {
             version: wire::version(self.level.get()),
@@ -78,25 +81,26 @@ impl Shared {
         }
     }
 
-    /// Who speaks, if it may.
+    /// Validates the hello of an incoming stream and returns the sender.
     ///
     /// # Errors
-    /// FAILED_PRECONDITION, with what is wrong: it is of another version or cluster, means another store, or is not the latest
-    /// process of its own.
+    /// Returns INVALID_ARGUMENT if the hello is missing. Returns FAILED_PRECONDITION if the
+    /// protocol version, cluster or destination store does not match, if the sender's store ID is
+    /// invalid, or if the sender has been superseded by a newer incarnation.
     pub(super) fn check_hello(&self, hello: Option<StreamHello>) -> Result<Speaker, Status> {
         let Some(hello) = hello else {
-            return Err(Status::invalid_argument("a stream begins with a hello"));
+            return Err(Status::invalid_argument("stream does not start with a hello"));
         };
         let StreamHello { version, cluster_id, from_store, to_store, incarnation } = hello;
         let problem = if !wire::VERSIONS.contains(&version) {
             let (oldest, newest) = (wire::VERSIONS.start(), wire::VERSIONS.end());
-            format!("versions {oldest} to {newest} of the transport are known here, not {version}")
+            format!("unsupported transport version {version}: this store supports versions {oldest} to {newest}")
         } else if ClusterId(cluster_id) != self.cluster {
-            format!("this is a store of cluster {}, not of {cluster_id}", self.cluster)
+            format!("this store belongs to cluster {}, but the stream is for cluster {cluster_id}", self.cluster)
         } else if StoreId(to_store) != self.own {
-            format!("this is store {}, not {to_store}", self.own)
+            format!("this is store {}, but the stream is for store {to_store}", self.own)
         } else if StoreId(from_store) == self.own || from_store == 0 {
-            format!("there is another store {from_store}: was a data directory copied?")
+            format!("sender has an invalid or duplicate store ID {from_store}: was a data directory copied?")
         } else {
             let speaker = self.speakers.hear(StoreId(from_store), incarnation);
             return speaker.check().map(|()| speaker);
@@ -105,12 +109,12 @@ impl Shared {
     }
 }
 
-/// Refusals that are logged: each sender's only if it differs from its last one.
+/// The last logged rejection of each sender, used to suppress duplicate log messages.
 #[derive(Debug, Default)]
 pub(super) struct Refusals(Mutex<BTreeMap<u64, String>>);
 
 impl Refusals {
-    /// Whether the refusal of `sender` is worth a line.
+    /// Records a rejection of `sender`, and returns true if it should be logged.
     pub(super) fn is_new(&self, sender: u64, problem: &str) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let has_room = known.len() < REMEMBERED;
@@ -128,7 +132,7 @@ impl Refusals {
         }
     }
 
-    /// The sender was taken: a later refusal is news.
+    /// Clears the record of a sender that was accepted, so that its next rejection is logged.
     pub(super) fn forget(&self, sender: u64) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&sender);
     }

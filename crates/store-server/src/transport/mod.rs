@@ -1,18 +1,19 @@
-//! What carries messages and snapshots from store to store.
+//! The Raft transport, which carries messages and snapshots between stores.
 //!
-//! Each store dials each other store that it has something to say to, and sends batches of messages on one stream; what
-//! is said back comes over the other's own connection. A snapshot has a connection for itself, so that its megabytes
-//! hold up nobody.
+//! A store opens one stream to each store that it has messages for, and sends the messages in
+//! batches. Streams are one-way: responses arrive on the other store's own stream. Each snapshot
+//! uses a separate connection, so that large transfers do not delay messages.
 //!
 //! ```text
 //!  raftstore ── send ──► Outbox ──► connect: batches ─── gRPC ──► receive: checks ── deliver ──► raftstore
-//!      │   (never waits)  (one a store)                                                            ▲
-//!      └── send_snapshot ──────────────► snapshots: parts of a file ──► a file, durable ── deliver ┘
+//!      │  (non-blocking) (one per store)                                                           ▲
+//!      └── send_snapshot ──────────────► snapshots: file parts ──► fsynced file ─────── deliver ───┘
 //! ```
 //!
-//! Lossy throughout: what does not fit, can't go or has no place where it arrives is dropped and counted. Raft sends
-//! again what matters. What must not happen is that something arrives damaged, or at somebody else than it was meant
-//! for: payloads have checksums, and a stream begins with the names of the cluster and of both stores.
+//! The transport is lossy. A message is dropped and counted if a queue is full on either side or
+//! the destination is unreachable, and Raft retransmits what it needs. However, a message must
+//! never arrive corrupted or at the wrong store. Payloads therefore have checksums, and each stream
+//! starts with the cluster ID and both store IDs.
 
 mod connect;
 mod counters;
@@ -53,31 +54,32 @@ use crate::scheduler_client::SchedulerError;
 pub(crate) use counters::{COUNTERS, Counter, Counters};
 pub(crate) use receive::Receiver;
 
-/// Says where stores are.
+/// Resolves store IDs to addresses.
 pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
-    /// The address of a store, `host:port`, as of now.
+    /// Returns the current `host:port` address of a store.
     ///
     /// # Errors
-    /// The store is unknown or gone for good, or nobody knows at the moment.
+    /// Returns an error if the store is unknown or removed, or if the scheduler is unavailable.
     fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>>;
 
-    /// How they are dialled.
+    /// Returns the TLS settings for connections to stores.
     fn security(&self) -> Security {
         Security::default()
     }
 }
 
-/// How the transport is set.
+/// Transport options.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
-    /// Bytes a second that one snapshot may take on its way out; as fast as it goes if none are said.
+    /// The rate limit for sending one snapshot, in bytes per second. `None` means unlimited.
     pub(crate) snapshot_bytes_per_second: Option<NonZeroU64>,
-    /// Bytes of messages of one kind that wait for one store; one of any size may.
+    /// The maximum size in bytes of each send queue for a store. An empty queue accepts a single
+    /// message of any size.
     pub(crate) bytes_waiting: usize,
 }
 
 impl Options {
-    /// For a store that has `bytes` for the messages of others.
+    /// Returns the options for a store with a memory budget of `bytes` for Raft messages.
     pub(crate) fn for_memory(bytes: usize) -> Options {
         let bytes_waiting = bytes.min(limits::TRANSPORT_BYTES_WAITING_MAX);
         Options { snapshot_bytes_per_second: None, bytes_waiting }
@@ -90,7 +92,8 @@ impl Default for Options {
     }
 }
 
-/// The way from this store to all others. Dropping it, or [`StoreTransport::stop`], ends all its tasks and streams.
+/// A store's transport to all other stores. Dropping it or calling [`StoreTransport::stop`] ends
+/// all of its tasks and streams.
 #[derive(Debug)]
 pub(crate) struct StoreTransport {
     shared: Arc<Shared>,
@@ -99,34 +102,35 @@ pub(crate) struct StoreTransport {
     sends: Arc<Sends>,
 }
 
-/// What the tasks and the service know of the whole.
+/// State shared by the transport's tasks and its gRPC service.
 #[derive(Debug)]
 struct Shared {
     cluster: ClusterId,
     own: StoreId,
     level: ClusterLevel,
-    /// That of this store's data when the process began.
+    /// The incarnation of this store's data at process startup.
     incarnation: u64,
     speakers: Speakers,
     options: Options,
     counters: Arc<Counters>,
     life: watch::Sender<Life>,
-    /// One for each store that there was something to say to: as many as the cluster has had.
+    /// One outbox per destination store. Entries are never removed, so the size is bounded by the
+    /// number of stores that the cluster has ever had.
     outboxes: RwLock<BTreeMap<StoreId, Arc<Outbox>>>,
 }
 
-/// How far the store is.
+/// The lifecycle state of the transport.
 #[derive(Clone, Debug)]
 enum Life {
-    /// It can't take messages yet.
+    /// The store cannot accept messages yet.
     Starting,
-    /// It takes messages.
+    /// The store accepts messages.
     Running(Arc<Running>),
-    /// Everything ends.
+    /// The transport has stopped, and all of its tasks and streams end.
     Stopped,
 }
 
-/// Where messages and snapshots go.
+/// The destinations for received messages and snapshots.
 #[derive(Debug)]
 struct Running {
     inbox: Arc<dyn Inbox>,
@@ -134,9 +138,13 @@ struct Running {
 }
 
 impl StoreTransport {
-    /// The transport of store `own`, and the service for its port. Both are of use at once; what arrives before
-    /// [`StoreTransport::start`] is dropped. It speaks as the cluster's `level` has it, and says that it is this `incarnation`
-    /// of the store. Must be called on a tokio runtime, on which all its tasks will run.
+    /// Creates the transport of store `store_id` and the gRPC service that receives its messages.
+    /// Both can be used immediately, but messages that arrive before [`StoreTransport::start`] are
+    /// dropped.
+    ///
+    /// The cluster's feature `level` selects the protocol version, and `incarnation` identifies
+    /// this process to other stores. Must be called on the Tokio runtime that should run the
+    /// transport's tasks.
     pub(crate) fn new(
         cluster: ClusterId,
         own: StoreId,
@@ -164,7 +172,7 @@ impl StoreTransport {
         (Arc::new(StoreTransport { shared, runtime, addresses, sends }), service)
     }
 
-    /// From now on messages are delivered to `inbox`, and snapshots laid into `snapshots`.
+    /// Starts delivering messages to `inbox` and storing received snapshots in `snapshots`.
     pub(crate) fn start(&self, inbox: Arc<dyn Inbox>, snapshots: Snapshots) {
         self.shared.life.send_modify(|life| {
             if matches!(life, Life::Starting) {
@@ -173,19 +181,21 @@ impl StoreTransport {
         });
     }
 
-    /// Ends all streams in both directions, and lets go of the inbox. Whoever drains the process calls this when no
-    /// write is under way any more (the answers of followers come in over these streams): other stores never end
-    /// their streams by themselves, and would hold up the end of the process.
+    /// Closes all incoming and outgoing streams and releases the inbox.
+    ///
+    /// Other stores never close their streams, so shutdown would hang without this call. Call it
+    /// only once no writes are in flight, because followers' responses arrive on these streams.
     pub(crate) fn stop(&self) {
         self.shared.life.send_replace(Life::Stopped);
     }
 
-    /// What it has done so far.
+    /// Returns the transport's counters.
     pub(crate) fn counters(&self) -> Arc<Counters> {
         self.shared.counters.clone()
     }
 
-    /// What waits for `store`. At the first time it begins the task that carries it there; `None` after the end.
+    /// Returns the outbox for `store`, creating it and spawning its connection task on first use.
+    /// Returns `None` instead of creating one if the transport has stopped.
     fn outbox(&self, store: StoreId) -> Option<Arc<Outbox>> {
         let outboxes = self.shared.outboxes.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(outbox) = outboxes.get(&store) {
@@ -243,13 +253,13 @@ impl Shared {
         matches!(*self.life.borrow(), Life::Stopped)
     }
 
-    /// Returns when everything ends.
+    /// Waits until the transport is stopped.
     async fn stopped(&self) {
-        // The sender is in `self`.
+        // This cannot fail, because `self` holds the sender.
         let _ = self.life.subscribe().wait_for(|life| matches!(life, Life::Stopped)).await;
     }
 
-    /// Where messages go, if the store takes any.
+    /// Returns the delivery targets, or `None` if the transport is not running.
     fn running(&self) -> Option<Arc<Running>> {
         match &*self.life.borrow() {
             Life::Running(running) => Some(running.clone()),
@@ -257,7 +267,8 @@ impl Shared {
         }
     }
 
-    /// Where messages go, as soon as the store takes any; `None` if it never will.
+    /// Waits for the transport to start and returns the delivery targets. Returns `None` if it has
+    /// stopped.
     async fn wait_until_running(&self) -> Option<Arc<Running>> {
         let mut life = self.life.subscribe();
         match &*life.wait_for(|life| !matches!(life, Life::Starting)).await.ok()? {
@@ -266,7 +277,7 @@ impl Shared {
         }
     }
 
-    /// Another store lives: what waits for it need not wait any longer.
+    /// Records that `store` is alive, which cuts short any backoff before reconnecting to it.
     fn hear(&self, store: StoreId) {
         let outboxes = self.outboxes.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(outbox) = outboxes.get(&store) {

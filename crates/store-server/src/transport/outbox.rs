@@ -1,13 +1,17 @@
-//! What waits for one store.
+//! The queue of outgoing messages for one store.
 //!
-//! Two queues: appends, and all other messages, which are small and go first. So the heartbeats, votes and answers of
-//! a store do not wait for megabytes of entries, and the leases that hang on them do not end under load. Appends of a
-//! region stay in order among each other, those without entries too: one that overtook entries would be rejected, and
-//! make its leader slow. For all else Raft does not mind.
+//! There are two lanes: one for appends, and one for all other messages, which are small and are
+//! sent first. Heartbeats, votes and responses therefore do not queue behind megabytes of entries,
+//! and leader leases do not expire under load.
 //!
-//! Filled by the thread that steps the regions, which must never wait: what does not fit, or can't go because the store
-//! is not there, is dropped at once. Whom that may have made unreachable is remembered and told later, by the task of the
-//! connection: the thread that sends is the one that would have to hear it.
+//! A region's appends stay in order, including those without entries. An empty append that overtook
+//! earlier entries would be rejected by the follower and slow down replication. Raft tolerates
+//! reordering of all other messages.
+//!
+//! The raftstore thread fills the outbox and must never block. A message is dropped immediately if
+//! its lane is full or the store is disconnected. The affected peers are recorded, and the
+//! connection task later reports them as unreachable. The sending thread cannot report them itself,
+//! because it is also the thread that receives those reports.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -25,37 +29,37 @@ use super::{
     wire,
 };
 
-/// Peers that messages could not be sent to.
+/// The remote peers whose messages were dropped.
 pub(super) type Lost = BTreeSet<(RegionId, PeerId)>;
 
-/// What waits for one store. Shared by those who send and the task that carries it away.
+/// The outgoing messages for one store. Shared by the senders and the connection task.
 #[derive(Debug)]
 pub(super) struct Outbox {
     store: StoreId,
-    /// Bytes that wait in a lane at most, if it is more than one message.
+    /// The maximum size of a lane in bytes. An empty lane accepts a single message of any size.
     bytes_max: usize,
     state: Mutex<State>,
-    /// Something was lost, and nobody has taken note of it yet.
+    /// Notified when there are newly dropped messages to report.
     lost: Notify,
-    /// The store has just been heard of.
+    /// Notified when the remote store is seen to be alive.
     heard: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// All messages but appends.
+    /// All messages other than appends.
     control: Lane,
     appends: Lane,
-    /// Whether messages are taken: not while the store is known not to be there.
+    /// Whether new messages are accepted. False while the store is known to be disconnected.
     is_open: bool,
-    /// Numbers the streams: what an ended one would still take is lost.
+    /// The current stream's number. Older streams must not dequeue messages, which would be lost.
     stream: u64,
-    /// Who carries away, if it waits.
+    /// The waker of the task that is waiting for messages, if any.
     carrier: Option<Waker>,
     lost: Lost,
 }
 
-/// Messages for which there is room without asking for memory.
+/// The capacity that message buffers retain when they are shrunk, to avoid reallocating.
 pub(super) const MESSAGES_KEPT: usize = 256;
 
 #[derive(Debug, Default)]
@@ -81,7 +85,7 @@ impl Lane {
         self.messages.push_back(waiting);
     }
 
-    /// Moves messages to `batch`, which weighs `bytes` so far, until it is full.
+    /// Moves messages to `batch` until it is full. `bytes` tracks the size of the batch.
     fn fill(&mut self, batch: &mut Vec<StoreMessage>, bytes: &mut usize) {
         while let Some(next) = self.messages.front() {
             if !batch.is_empty() && limits::TRANSPORT_BATCH_BYTES < *bytes + next.weight {
@@ -108,7 +112,7 @@ impl Outbox {
         Outbox { store, bytes_max, state: Mutex::default(), lost, heard }
     }
 
-    /// Whom it is for.
+    /// Returns the destination store.
     pub(super) fn store(&self) -> StoreId {
         self.store
     }
@@ -117,7 +121,7 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes messages, or drops them. Never waits.
+    /// Queues messages, dropping those that cannot be queued. Never blocks.
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let (mut disconnected, mut full, mut invalid) = (0, 0, 0);
         let mut state = self.state();
@@ -150,16 +154,17 @@ impl Outbox {
         counters.add(Counter::DroppedDisconnected, disconnected);
         if 0 < invalid {
             counters.add(Counter::DroppedInvalid, invalid);
-            tracing::error!(store = %self.store, messages = invalid, "a bug: messages can't be sent");
+            tracing::error!(store = %self.store, messages = invalid, "internal error: dropped Raft messages that cannot be sent");
         }
     }
 
-    /// Takes messages from now on.
+    /// Starts accepting messages.
     pub(super) fn open(&self) {
         self.state().is_open = true;
     }
 
-    /// Drops what waits and what comes. The stream that took from here ends.
+    /// Drops all queued messages and ends the current stream. New messages are dropped until the
+    /// outbox is reopened.
     pub(super) fn shut(&self, counters: &Counters) {
         let mut state = self.state();
         let State { control, appends, lost, .. } = &mut *state;
@@ -180,12 +185,12 @@ impl Outbox {
         counters.add(Counter::DroppedDisconnected, dropped);
     }
 
-    /// The number of the stream that may take messages until the next [`Outbox::shut`].
+    /// Returns the number of the stream that may dequeue messages until the next [`Outbox::close`].
     pub(super) fn stream(&self) -> u64 {
         self.state().stream
     }
 
-    /// Returns when something waits.
+    /// Waits until a message is queued.
     pub(super) async fn wait(&self) {
         std::future::poll_fn(|cx| {
             let mut state = self.state();
@@ -198,7 +203,8 @@ impl Outbox {
         .await;
     }
 
-    /// Moves the next batch to `batch`, which is empty. `false`: the stream has ended.
+    /// Moves the next batch into `batch`, which must be empty. Returns false if the stream has
+    /// ended.
     pub(super) fn poll_batch(
         &self,
         stream: u64,
@@ -219,28 +225,29 @@ impl Outbox {
         Poll::Ready(true)
     }
 
-    /// Returns when something was lost that is not taken note of; perhaps too often.
+    /// Waits until there are dropped messages to report. May wake spuriously.
     pub(super) async fn wait_for_lost(&self) {
         self.lost.notified().await;
     }
 
-    /// Whom messages were lost to since this was last asked, each once.
+    /// Returns the distinct peers whose messages were dropped since the last call.
     pub(super) fn take_lost(&self) -> Lost {
         std::mem::take(&mut self.state().lost)
     }
 
-    /// The store lives: whoever waits before dialling it again need not.
+    /// Signals that the remote store is alive, which ends any reconnect backoff.
     pub(super) fn hear(&self) {
         self.heard.notify_waiters();
     }
 
-    /// Returns when the store is heard of.
+    /// Waits until the remote store is seen to be alive.
     pub(super) async fn wait_until_heard(&self) {
         self.heard.notified().await;
     }
 }
 
-/// Whether the receiver would take it: a snapshot goes its own way, and nothing may be larger than what gRPC takes.
+/// Returns true if a message can be sent in a batch. Snapshots use their own RPC, and no message
+/// may exceed the gRPC size limit.
 fn can_be_sent(message: &StoreMessage, weight: usize) -> bool {
     let is_snapshot = matches!(
         &message.body,
@@ -249,7 +256,7 @@ fn can_be_sent(message: &StoreMessage, weight: usize) -> bool {
     !is_snapshot && weight <= limits::MESSAGE_BYTES_MAX - wire::BATCH_OVERHEAD
 }
 
-/// Whether the message must keep its place among those that carry the log.
+/// Returns true if the message is an append, which must stay in order with other appends.
 fn is_append(message: &StoreMessage) -> bool {
     matches!(
         &message.body,
@@ -257,8 +264,8 @@ fn is_append(message: &StoreMessage) -> bool {
     )
 }
 
-/// Remembers whom a message is lost to, if its sender counts on it: a leader with a follower, which it then asks where
-/// it stands before it sends more.
+/// Records the destination of a dropped append or heartbeat. The leader then treats that follower
+/// as unreachable, and probes its log position before sending more entries.
 fn note(lost: &mut Lost, message: &StoreMessage) {
     let StoreBody::Raft { message: raft, .. } = &message.body else { return };
     if matches!(raft.body, MessageBody::Append { .. } | MessageBody::Heartbeat { .. }) {
@@ -341,7 +348,7 @@ mod tests {
         let sent = limits::TRANSPORT_MESSAGES_WAITING_MAX + 5;
         outbox.push((0..sent).map(|_| vote(1, OTHER)), &counters);
         assert_eq!(counters.get(Counter::DroppedFull), 5);
-        assert!(outbox.take_lost().is_empty(), "nobody counts on a vote");
+        assert!(outbox.take_lost().is_empty(), "a dropped vote should not mark the peer unreachable");
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! The service that other stores dial.
+//! The receiving side of the transport, as a gRPC service.
 //!
-//! It runs in the task of the connection and waits for nobody: a batch is checked, converted and delivered, and what
-//! the store has no room for is lost. A stream that says anything wrong is ended with a reason.
+//! It runs on the connection's task and never blocks. Each batch is verified, decoded and
+//! delivered, and messages that the raftstore cannot accept are dropped. A stream that sends
+//! invalid data is closed with an error status.
 
 use std::{pin::pin, sync::Arc};
 
@@ -24,12 +25,12 @@ use super::{
     wire::{self, WireError},
 };
 
-/// Takes what other stores send. Clones are the same.
+/// Receives messages and snapshots from other stores. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Receiver {
     shared: Arc<Shared>,
     refusals: Arc<Refusals>,
-    /// Room for snapshots.
+    /// Limits the number of snapshots that are received concurrently.
     places: Arc<Semaphore>,
 }
 
@@ -47,7 +48,7 @@ impl Receiver {
         self.shared.hear(from);
         loop {
             speaker.check().inspect_err(|status| log_refusal(sender, status))?;
-            // What is wrong now was right at the beginning: each time is news.
+            // The stream was valid when it started, so this error is new and is always logged.
             self.take(from, batch).inspect_err(|status| log_refusal(sender, status))?;
             match batches.message().await? {
                 Some(next) => batch = next,
@@ -56,7 +57,7 @@ impl Receiver {
         }
     }
 
-    /// Delivers one batch, or as much of it as the store takes.
+    /// Delivers a batch, dropping the messages that the raftstore cannot accept.
     fn take(&self, from: StoreId, batch: MessageBatch) -> Result<(), Status> {
         let counters = &self.shared.counters;
         let bytes = batch.payload.len() as u64;
@@ -78,13 +79,14 @@ impl Receiver {
             if let StoreBody::Raft { message, .. } = &message.body
                 && let MessageBody::Snapshot(_) = message.body
             {
-                return Err(WireError::Invalid("message: a snapshot comes with its file"));
+                return Err(WireError::Invalid("message: snapshot sent without its file"));
             }
         }
         Ok(messages)
     }
 
-    /// Notes who was refused, and who was not.
+    /// Records the result of a handshake. A rejection is counted, and is logged unless it is a
+    /// repeat.
     fn greet<T>(&self, sender: u64, checked: Result<T, Status>) -> Result<T, Status> {
         match &checked {
             Ok(_) => self.refusals.forget(sender),
@@ -100,13 +102,13 @@ impl Receiver {
 }
 
 fn log_refusal(sender: u64, status: &Status) {
-    tracing::warn!(sender, problem = status.message(), "a stream of another store was refused");
+    tracing::warn!(sender, problem = status.message(), "rejected stream from another store");
 }
 
-/// Whether a message is between the two stores that its stream is between.
+/// Checks that a message's source and destination stores match those of its stream.
 ///
 /// # Errors
-/// It is of another sender, or for another receiver.
+/// Returns `Invalid` if either store differs.
 pub(super) fn check_stores(
     shared: &Shared,
     from: StoreId,
@@ -115,11 +117,11 @@ pub(super) fn check_stores(
     if message.from.store_id == from && message.to.store_id == shared.own {
         Ok(())
     } else {
-        Err(WireError::Invalid("stores of a message"))
+        Err(WireError::Invalid("message: source or destination store does not match the stream"))
     }
 }
 
-/// The end of a stream that said something wrong.
+/// Counts a wire error and converts it to the status that ends the stream.
 pub(super) fn refuse(shared: &Shared, error: &WireError) -> Status {
     match error {
         WireError::Checksum { .. } => {
@@ -157,7 +159,7 @@ impl Rpc for Receiver {
         let receiving =
             pin!(snapshots::receive(&self.shared, &self.places, greet, request.into_inner()));
         let received = match select(stopped, receiving).await {
-            Either::Left(((), _)) => Err(Status::unavailable("the store stops")),
+            Either::Left(((), _)) => Err(Status::unavailable("store is shutting down")),
             Either::Right((received, _)) => received,
         };
         let counter = match &received {

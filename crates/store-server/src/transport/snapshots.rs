@@ -1,12 +1,16 @@
-//! Snapshots from store to store: a message, and the file that it speaks of.
+//! Snapshot transfer between stores. A transfer consists of the Raft message and the snapshot file
+//! that it describes.
 //!
-//! The sender says first what it has, and the receiver refuses at once what it can't take. Then the bytes follow, as
-//! fast as the receiver's disk takes them: HTTP/2's windows hold back the sender, who reads its file only as fast. Each
-//! part has its place and a checksum, and the end has the length and the checksum of the whole. The message is
-//! delivered when the file is whole and durable under its name, and only then is the sender answered. Nothing is
-//! resumed: what breaks is made and sent again when Raft asks again.
+//! The sender starts with the message, so that the receiver can reject the snapshot before any data
+//! is sent. The file follows in parts, and HTTP/2 flow control paces the sender to the receiver's
+//! disk. Each data part carries its offset and a checksum, and the final part carries the length
+//! and checksum of the whole file.
 //!
-//! All reads and writes of files run on the blocking pool.
+//! The receiver delivers the message once the file is complete and durable under its final name,
+//! and only then responds to the sender. Transfers are not resumed. After a failure, Raft generates
+//! and sends a new snapshot.
+//!
+//! All file I/O runs on the blocking pool.
 
 use std::{
     future::Future,
@@ -50,7 +54,7 @@ use super::{
 };
 use crate::node::disk;
 
-/// Room for the snapshots that leave.
+/// Limits the number of outgoing snapshots that are in flight or queued.
 #[derive(Debug)]
 pub(super) struct Sends {
     waiting: AtomicUsize,
@@ -64,11 +68,11 @@ impl Default for Sends {
     }
 }
 
-/// Counts one who waits, until it is dropped.
+/// A guard that counts one queued snapshot until it is dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
-    /// `None`: too many wait already.
+    /// Joins the queue, or returns `None` if it is full.
     fn begin(waiting: &'a AtomicUsize) -> Option<Waiting<'a>> {
         let before = waiting.fetch_add(1, Ordering::Relaxed);
         let counted = Waiting(waiting);
@@ -82,7 +86,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Says once what became of a snapshot, however its sending ends.
+/// A guard that reports a snapshot's outcome to the raftstore exactly once, however the transfer
+/// ends.
 struct Outcome {
     inbox: Arc<dyn Inbox>,
     region: RegionId,
@@ -96,7 +101,7 @@ impl Drop for Outcome {
     }
 }
 
-/// Sends a snapshot, or gives it up, and says so.
+/// Sends a snapshot and reports success or failure to the raftstore.
 pub(super) async fn send(
     shared: Arc<Shared>,
     addresses: Arc<dyn Addresses>,
@@ -111,17 +116,17 @@ pub(super) async fn send(
     let mut outcome = Outcome { inbox, region, to: to.id, arrived: false };
     let sent = tokio::select! {
         sent = send_one(&shared, &*addresses, &running, &sends, &message, &descriptor, &file) => sent,
-        () = shared.stopped() => Err("the store stops".to_owned()),
+        () = shared.stopped() => Err("store is shutting down".to_owned()),
     };
     match sent {
         Ok(()) => {
             outcome.arrived = true;
             shared.counters.add(Counter::SnapshotsSent, 1);
-            tracing::info!(%region, store = %to.store_id, bytes = descriptor.bytes, "sent a snapshot");
+            tracing::info!(%region, store = %to.store_id, bytes = descriptor.bytes, "sent snapshot");
         }
         Err(problem) => {
             shared.counters.add(Counter::SnapshotsNotSent, 1);
-            tracing::warn!(%region, store = %to.store_id, problem, "a snapshot was not sent");
+            tracing::warn!(%region, store = %to.store_id, problem, "failed to send snapshot");
         }
     }
 }
@@ -135,9 +140,9 @@ async fn send_one(
     descriptor: &Descriptor,
     file: &Path,
 ) -> Result<(), String> {
-    let waiting = Waiting::begin(&sends.waiting).ok_or("too many wait to be sent")?;
+    let waiting = Waiting::begin(&sends.waiting).ok_or("too many snapshots are queued for sending")?;
     let place = timeout(limits::SNAPSHOT_WAIT_MAX, sends.places.acquire());
-    let place = place.await.map_err(|_| "it waited too long to be sent")?;
+    let place = place.await.map_err(|_| "timed out in the snapshot send queue")?;
     let _place = place.map_err(|error| error.to_string())?;
     drop(waiting);
     let (snapshots, path) = (running.snapshots.clone(), file.to_owned());
@@ -145,7 +150,7 @@ async fn send_one(
     let sending = opened.map_err(|error| error.to_string())?;
     if sending.bytes() != descriptor.bytes {
         let (found, said) = (sending.bytes(), descriptor.bytes);
-        return Err(format!("its file has {found} bytes, not {said}"));
+        return Err(format!("snapshot file has {found} bytes, expected {said}"));
     }
     let slowest = match shared.options.snapshot_bytes_per_second {
         Some(rate) => rate.get().div_ceil(2).min(limits::SNAPSHOT_BYTES_PER_SECOND_MIN),
@@ -154,17 +159,18 @@ async fn send_one(
     let deadline = limits::SNAPSHOT_STALL_MAX + Duration::from_secs(descriptor.bytes / slowest);
     let store = message.to.store_id;
     let sent = timeout(deadline, async {
-        // For itself: what travels on a connection shares its windows and its order.
+        // Use a separate connection, because streams on one connection share its flow control
+        // window and delay each other.
         let channel = dial_store(addresses, store).await?;
         let parts = parts(shared.clone(), shared.hello(store), message, sending);
         let answer = StoreTransportClient::new(channel).snapshot(parts).await;
         answer.map_err(|status| format!("{}: {}", status.code(), status.message()))
     });
-    sent.await.map_err(|_| "it took too long")??;
+    sent.await.map_err(|_| "snapshot transfer timed out")??;
     Ok(())
 }
 
-/// What is sent of a file so far.
+/// The state of an outgoing snapshot stream.
 struct Progress {
     shared: Arc<Shared>,
     sending: Sending,
@@ -180,7 +186,8 @@ enum Next {
     Nothing,
 }
 
-/// The parts of a snapshot. If its file can't be read, they end without the last one, which no receiver takes.
+/// Returns the stream of a snapshot's parts. If reading the file fails, the stream ends without the
+/// final part, so the receiver rejects the snapshot.
 fn parts(
     shared: Arc<Shared>,
     hello: StreamHello,
@@ -224,7 +231,7 @@ impl Progress {
         let data = match read.and_then(|read| read.map_err(|error| error.to_string())) {
             Ok(data) => data,
             Err(error) => {
-                tracing::warn!(error, "the file of a snapshot cannot be read");
+                tracing::warn!(error, "failed to read snapshot file");
                 return None;
             }
         };
@@ -234,7 +241,7 @@ impl Progress {
         Some(SnapshotData { offset, crc32c: crc32c::crc32c(&data), data })
     }
 
-    /// Waits until what was sent so far is not more than its rate allows.
+    /// Sleeps until the bytes sent so far are within the rate limit.
     async fn keep_to_rate(&self) {
         if let Some(rate) = self.shared.options.snapshot_bytes_per_second {
             let due = Duration::from_secs_f64(self.offset as f64 / rate.get() as f64);
@@ -243,12 +250,16 @@ impl Progress {
     }
 }
 
-/// Takes a snapshot: returns when it lies durably in its place and its message is delivered.
+/// Receives a snapshot. Returns once the file is durable under its final name and its message has
+/// been delivered.
 ///
 /// # Errors
-/// It is refused, damaged, has stood still, or its end is missing. Nothing of it is left then, with one exception: a
-/// whole file whose message finds no room stays. It may have just taken the place of the same snapshot, which is being
-/// installed; the next one with its name takes its place.
+/// Returns an error if the snapshot is rejected, corrupt, stalled or truncated. The partial file is
+/// then removed.
+///
+/// A complete file is kept even if the raftstore cannot accept its message, because it may just
+/// have replaced an identical snapshot that is being applied. The next snapshot with the same name
+/// overwrites it.
 pub(super) async fn receive(
     shared: &Arc<Shared>,
     places: &Semaphore,
@@ -256,10 +267,10 @@ pub(super) async fn receive(
     mut parts: Streaming<SnapshotPart>,
 ) -> Result<(), Status> {
     let Some(running) = shared.running() else {
-        return Err(Status::unavailable("the store is starting"));
+        return Err(Status::unavailable("store is starting"));
     };
     let Some(Part::Begin(begin)) = next(&mut parts).await? else {
-        return Err(Status::invalid_argument("a snapshot begins with what it is"));
+        return Err(Status::invalid_argument("snapshot stream does not start with a Begin part"));
     };
     let sender = begin.hello.as_ref().map_or(0, |hello| hello.from_store);
     let from = greet(sender, shared.check_hello(begin.hello))?.store;
@@ -268,18 +279,18 @@ pub(super) async fn receive(
         .and_then(|message| check_stores(shared, from, &message).map(|()| message))
         .map_err(|error| refuse(shared, &error))?;
     let descriptor = descriptor(&message).map_err(|error| refuse(shared, &error))?;
-    // Held to the end.
+    // Hold the permit until the transfer ends.
     let Ok(_place) = places.try_acquire() else {
-        return Err(Status::resource_exhausted("other snapshots are being received"));
+        return Err(Status::resource_exhausted("too many snapshots are being received"));
     };
     let snapshots = running.snapshots.clone();
     let begun = descriptor.clone();
     let mut file = Partial::new(
         on_disk(move || {
             match disk::space(snapshots.dir()) {
-                // Both are 0 where nobody knows.
+                // Both values are 0 if the disk space is unknown.
                 (capacity, available) if 0 < capacity && available < begun.bytes => {
-                    Err(Status::resource_exhausted("there is no room for it on the disk"))
+                    Err(Status::resource_exhausted("not enough disk space for the snapshot"))
                 }
                 _ => snapshots.receive(&begun).map_err(|error| failed(&error)),
             }
@@ -297,13 +308,13 @@ pub(super) async fn receive(
             }
             Some(Part::End(end)) => break end,
             Some(Part::Begin(_)) => {
-                return Err(Status::invalid_argument("a snapshot begins only once"));
+                return Err(Status::invalid_argument("snapshot stream contains a second Begin part"));
             }
-            None => return Err(Status::data_loss("the end of the snapshot is missing")),
+            None => return Err(Status::data_loss("snapshot stream ended without an End part")),
         }
     };
     if end.bytes != descriptor.bytes {
-        return Err(Status::invalid_argument("the snapshot is not as long as it was said to be"));
+        return Err(Status::invalid_argument("snapshot length does not match its descriptor"));
     }
     if end.crc32c != whole {
         let damaged = WireError::Checksum { sent: end.crc32c, computed: whole };
@@ -311,35 +322,35 @@ pub(super) async fn receive(
     }
     file.finish().await?;
     match running.inbox.deliver(vec![message]) {
-        0 => Err(Status::resource_exhausted("the store has too much to do")),
+        0 => Err(Status::resource_exhausted("cannot deliver snapshot: the store's message queue is full")),
         _ => Ok(()),
     }
 }
 
-/// The next part. An error if none comes for long.
+/// Reads the next part. Fails if none arrives within the stall timeout.
 async fn next(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Status> {
     match timeout(limits::SNAPSHOT_STALL_MAX, parts.message()).await {
         Ok(Ok(Some(SnapshotPart { part: Some(part) }))) => Ok(Some(part)),
         Ok(Ok(Some(SnapshotPart { part: None }))) => {
-            Err(Status::invalid_argument("a part of a kind that is not known"))
+            Err(Status::invalid_argument("unknown snapshot part type"))
         }
         Ok(Ok(None)) => Ok(None),
         Ok(Err(status)) => Err(status),
-        Err(_) => Err(Status::deadline_exceeded("the snapshot has stood still")),
+        Err(_) => Err(Status::deadline_exceeded("snapshot transfer stalled")),
     }
 }
 
-/// What the file will be, as the message says. Only what a store can do something with is taken: it stops when it finds
-/// that its own files make no sense.
+/// Extracts and validates the snapshot descriptor from a message. An inconsistent snapshot must be
+/// rejected here, because a store stops when it finds that one of its own files is invalid.
 fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
     let StoreBody::Raft { message: raft, .. } = &message.body else {
-        return Err(WireError::Invalid("snapshot: its message is of another kind"));
+        return Err(WireError::Invalid("snapshot: not a Raft message"));
     };
     let MessageBody::Snapshot(snapshot) = &raft.body else {
-        return Err(WireError::Invalid("snapshot: its message is of another kind"));
+        return Err(WireError::Invalid("snapshot: not a Raft snapshot message"));
     };
     let descriptor = Descriptor::decode(&snapshot.data)
-        .map_err(|_| WireError::Invalid("description of a snapshot"))?;
+        .map_err(|_| WireError::Invalid("snapshot descriptor"))?;
     let region = &descriptor.region;
     let is_of_message = region.id == message.region_id
         && (descriptor.applied.index, descriptor.applied.term)
@@ -348,11 +359,12 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
     if is_of_message {
         Ok(descriptor)
     } else {
-        Err(WireError::Invalid("snapshot: its message speaks of another one"))
+        Err(WireError::Invalid("snapshot: descriptor does not match the Raft message"))
     }
 }
 
-/// A file that is being received. Dropped before its end it is removed, where that holds up nobody.
+/// A snapshot file that is being received. If it is dropped before completion, the file is removed
+/// on the blocking pool.
 struct Partial {
     file: Option<Receiving>,
     pool: Handle,
@@ -364,16 +376,16 @@ impl Partial {
     }
 
     fn take(&mut self) -> Result<Receiving, Status> {
-        self.file.take().ok_or_else(|| Status::internal("the file of the snapshot is gone"))
+        self.file.take().ok_or_else(|| Status::internal("snapshot file is already closed"))
     }
 
     async fn write(&mut self, part: SnapshotData) -> Result<(), Status> {
         let mut file = self.take()?;
         if part.offset != file.written() {
             self.file = Some(file);
-            return Err(Status::invalid_argument("a part of the snapshot is missing, or doubled"));
+            return Err(Status::invalid_argument("snapshot part is missing or duplicated"));
         }
-        // If nobody waits for it any more, the file is dropped where it was written.
+        // If this future is cancelled, the file is dropped on the blocking pool.
         let written =
             on_disk(move || file.write(&part.data).map(|()| file).map_err(|error| failed(&error)));
         self.file = Some(written.await?);
@@ -395,11 +407,11 @@ impl Drop for Partial {
 }
 
 fn failed(error: &raftstore::Error) -> Status {
-    tracing::warn!(%error, "a snapshot was not received");
+    tracing::warn!(%error, "failed to receive snapshot");
     Status::internal(error.to_string())
 }
 
-/// Runs something that uses a disk where it holds up nobody.
+/// Runs disk I/O on the blocking pool.
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {

@@ -1,11 +1,14 @@
-//! Messages between stores as protobuf, and back.
+//! Protobuf encoding and decoding of the messages between stores.
 //!
-//! What comes in is not trusted beyond its checksum: what no store of this version says is an error, never a panic and
-//! never a guess. Keys and the data of entries stay slices of the buffer that they arrived in, as long as that costs no
-//! more memory than copies: entries are kept for long, in the log's cache, and each slice keeps its whole buffer.
+//! Input is not trusted just because its checksum matches. Anything that a store of this version
+//! would not send is an error. Decoding never panics and never guesses.
 //!
-//! A payload is a sequence of messages, each with its length before it, so that one is converted before the next is
-//! decoded: what a damaged payload can make us allocate is one message.
+//! Keys and entry data remain slices of the receive buffer, unless that would use more memory than
+//! copying them. This matters because entries stay in the Raft log cache for a long time, and each
+//! slice keeps its whole buffer alive.
+//!
+//! A payload is a sequence of length-prefixed messages. Each message is converted before the next
+//! is decoded, so a corrupt payload can make the decoder allocate at most one bad message.
 
 use std::ops::RangeInclusive;
 
@@ -31,10 +34,10 @@ use types::{
 
 pub(super) use rpc::convert::raft_message::WireError;
 
-/// The versions of the messages that are understood here; another one is refused.
+/// The supported protocol versions. Streams with any other version are rejected.
 pub(super) const VERSIONS: RangeInclusive<u32> = 2..=3;
 
-/// The version that is spoken in a cluster of that feature level.
+/// Returns the protocol version to use in a cluster at feature level `level`.
 pub(super) fn version(level: FeatureLevel) -> u32 {
     match level {
         FeatureLevel::FIRST => 2,
@@ -42,15 +45,16 @@ pub(super) fn version(level: FeatureLevel) -> u32 {
     }
 }
 
-/// What a batch takes beside its payload, at most.
+/// An upper bound on the size of a batch, excluding its payload.
 pub(super) const BATCH_OVERHEAD: usize = 256;
 
-/// Bytes of a payload from which on entries may stay in it: a connection reads at least 8 KiB into one buffer.
+/// The minimum payload size for entries to remain slices of the payload. A connection's read buffer
+/// is at least 8 KiB, so a smaller payload would keep unrelated bytes alive.
 const PAYLOAD_KEPT_MIN: usize = 8 << 10;
 
 type Result<T, E = WireError> = std::result::Result<T, E>;
 
-/// Compares bytes with what the sender says of them.
+/// Verifies `bytes` against the CRC32C checksum that the sender computed.
 pub(super) fn check(bytes: &[u8], sent: u32) -> Result<()> {
     match crc32c::crc32c(bytes) {
         computed if computed == sent => Ok(()),
@@ -58,10 +62,11 @@ pub(super) fn check(bytes: &[u8], sent: u32) -> Result<()> {
     }
 }
 
-/// What a member of a region takes at most.
+/// An upper bound on the encoded size of one peer.
 const MEMBER: usize = 40;
 
-/// What a message weighs while it waits: at least what it takes in a batch, and about what it takes in memory.
+/// Returns the size of a message for queue accounting. This is an upper bound on its encoded size,
+/// and approximates its size in memory.
 pub(super) fn weight(message: &StoreMessage) -> usize {
     const FIXED: usize = 256;
     const ASLEEP: usize = 64;
@@ -79,7 +84,7 @@ pub(super) fn weight(message: &StoreMessage) -> usize {
         }
 }
 
-/// What a message of Raft has beyond a few numbers.
+/// Returns the size of a Raft message's variable-length fields.
 fn raft_bytes(body: &MessageBody) -> usize {
     match body {
         MessageBody::Append { entries, .. } => entries.iter().map(Entry::cost).sum(),
@@ -94,15 +99,15 @@ fn range_bytes(range: &KeyRange) -> usize {
     range.start.len() + range.end.len()
 }
 
-/// Appends a message to a payload.
+/// Encodes a message and appends it to `payload`.
 pub(super) fn put(message: StoreMessage, payload: &mut Vec<u8>) {
-    to_wire(message).encode_length_delimited(payload).expect("a vector has room");
+    to_wire(message).encode_length_delimited(payload).expect("encoding into a Vec cannot fail");
 }
 
-/// All messages of a payload, in order.
+/// Decodes all messages in a payload, in order.
 ///
 /// # Errors
-/// One of them is not valid; nothing of such a payload is to be used.
+/// Returns an error if any message is invalid. The whole payload must then be discarded.
 pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
     let bytes = payload.len();
     let mut messages = Vec::new();
@@ -113,8 +118,9 @@ pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
     Ok(messages)
 }
 
-/// Copies the data of entries out of a payload that is mostly something else: one small entry, kept for long, would keep
-/// a megabyte of heartbeats. In a payload of entries they stay; they are forgotten at about the same time.
+/// Copies entry data out of a payload that is small or consists mostly of other data. Otherwise,
+/// one small long-lived entry could keep a megabyte of heartbeats in memory. Entries that make up
+/// most of a payload are not copied, because they are all released at about the same time.
 fn detach_entries(messages: &mut [StoreMessage], payload_bytes: usize) {
     let data: usize = entries(messages).map(|entry| entry.data.len()).sum();
     let are_most = PAYLOAD_KEPT_MIN <= payload_bytes && payload_bytes <= 2 * data;
@@ -135,10 +141,10 @@ fn entries(messages: &mut [StoreMessage]) -> impl Iterator<Item = &mut Entry> {
     })
 }
 
-/// One message, alone.
+/// Decodes a single message without a length prefix.
 ///
 /// # Errors
-/// It is not valid.
+/// Returns an error if the message is invalid.
 pub(super) fn message(bytes: Bytes) -> Result<StoreMessage> {
     from_wire(wire::StoreMessage::decode(bytes)?)
 }
@@ -211,7 +217,7 @@ fn exceptions_from_wire(exceptions: wire::Exceptions) -> (TimeStamp, Vec<RegionI
 }
 
 fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
-    let body = match message.body.ok_or(WireError::Invalid("body of a message"))? {
+    let body = match message.body.ok_or(WireError::Invalid("message body"))? {
         store_message::Body::Raft(raft) => {
             let (message, range) = raft_from_wire(raft)?;
             StoreBody::Raft { message, range }
@@ -227,7 +233,7 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             StoreBody::Gone { region: region_from_wire(region)? }
         }
         store_message::Body::ReadAt(wire::ReadAt { raft, ts }) => {
-            let raft = raft.ok_or(WireError::Invalid("Raft message of a read"))?;
+            let raft = raft.ok_or(WireError::Invalid("Raft message in a ReadAt message"))?;
             let (message, _) = raft_from_wire(raft)?;
             StoreBody::ReadAt { message, ts: TimeStamp(ts) }
         }
@@ -263,10 +269,11 @@ fn peer(id: u64, store: u64, role: i32) -> Result<Peer> {
     Ok(Peer { id: PeerId(id), store_id: StoreId(store), role: peer_role(role)? })
 }
 
-/// An unknown role is refused: among stores it would be another member than the sender means.
+/// Decodes a peer role. An unknown role is rejected, because guessing would give the receiver a
+/// different view of the membership than the sender.
 fn peer_role(role: i32) -> Result<PeerRole> {
     let role = u8::try_from(role).ok().and_then(PeerRole::from_byte);
-    role.ok_or(WireError::Invalid("role of a peer"))
+    role.ok_or(WireError::Invalid("peer role"))
 }
 
 fn region_from_wire(region: metapb::Region) -> Result<Region> {
@@ -275,7 +282,7 @@ fn region_from_wire(region: metapb::Region) -> Result<Region> {
     }
     match region.region_epoch {
         Some(_) => Ok(convert::region(region)),
-        None => Err(WireError::Invalid("epoch of a region")),
+        None => Err(WireError::Invalid("region epoch")),
     }
 }
 

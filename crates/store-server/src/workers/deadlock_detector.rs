@@ -1,11 +1,12 @@
-//! Who waits for whose lock, in the whole cluster: one store keeps the graph, the others ask it.
+//! Distributed deadlock detection. One store holds the wait-for graph of the whole cluster, and the
+//! other stores send their lock waits to it.
 //!
-//! It is the store that leads the region with the first key, as with TiKV. When that changes, a new graph begins empty;
-//! who waits then asks again when its wait is over, and meets the new one. A circle that is missed so long ends by the
-//! time-outs of those in it.
+//! As in TiKV, the detector is the store that leads the first region. When that leader changes, the
+//! new detector starts with an empty graph. Waiters register with it when their current wait ends
+//! and they retry. A deadlock that is missed in the meantime is resolved by lock wait timeouts.
 //!
-//! Who waits holds a stream of its own to the detector, on a connection that all share. Its end, of whatever cause, takes
-//! the edge back.
+//! Each waiter opens its own stream to the detector, on a shared connection. The waiter's edge is
+//! removed when the stream ends for any reason.
 
 use std::{
     fmt,
@@ -30,10 +31,11 @@ use crate::{
     scheduler_client::{SchedulerClient, SchedulerError},
 };
 
-/// How long a connection to the detector may take.
+/// The timeout for connecting to the detector.
 const DIAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// The graph of this store, and the way to the one that counts. Clones share it.
+/// This store's wait-for graph, and its connection to the current detector. Clones share the same
+/// state.
 #[derive(Clone)]
 pub(crate) struct DeadlockDetector {
     inside: Arc<Inside>,
@@ -44,7 +46,7 @@ struct Inside {
     placement: SchedulerClient,
     clock: Arc<dyn Clock>,
     graph: Mutex<Deadlocks>,
-    /// The way to the detector that was asked last, if that is another store.
+    /// The cached channel to the detector, if that is another store.
     channel: Mutex<Option<Channel>>,
 }
 
@@ -59,8 +61,8 @@ impl DeadlockDetector {
         DeadlockDetector { inside: Arc::new(inside) }
     }
 
-    /// Ends when `edge` would close a cycle in the wait-for graph. Nobody knows of the wait any
-    /// more when this is dropped.
+    /// Adds `edge` to the wait-for graph. Completes with a deadlock error if the edge would create
+    /// a cycle, and otherwise never completes. Dropping the future removes the edge.
     pub(crate) async fn detect(&self, edge: WaitFor) -> KeyError {
         if self.leads() {
             let mut watch = self.watch();
@@ -72,32 +74,32 @@ impl DeadlockDetector {
         match self.ask(&edge).await {
             Ok(circle) => circle.into_error(&edge),
             Err(refused) => {
-                tracing::debug!(error = %refused, "the deadlock detector could not be asked");
+                tracing::debug!(error = %refused, "deadlock detection request failed");
                 self.forget_channel();
                 pending().await
             }
         }
     }
 
-    /// Whether this store is the detector.
+    /// Returns true if this store is the detector.
     pub(crate) fn leads(&self) -> bool {
         let storage = &self.inside.storage;
         let Some(first) = storage.region_at(&[]) else { return false };
         storage.raft().views().find(first.id).is_some_and(|view| view.leads_in.is_some())
     }
 
-    /// A place for edges, which are taken back when it is dropped.
+    /// Opens a session on the local graph. The session's edges are removed when it is dropped.
     pub(crate) fn watch(&self) -> Watch {
         Watch { detector: self.clone(), edges: Vec::new() }
     }
 
-    /// All edges that are known here.
+    /// Returns all edges in the local graph.
     pub(crate) fn edges(&self) -> Vec<WaitFor> {
         self.graph().edges()
     }
 
     fn graph(&self) -> MutexGuard<'_, Deadlocks> {
-        // Nothing panics between two changes that belong together.
+        // Ignoring poisoning is safe, because nothing can panic in the middle of a graph update.
         self.inside.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -109,13 +111,14 @@ impl DeadlockDetector {
         *self.channel() = None;
     }
 
-    /// Waits for a circle, at the store that leads the first region.
+    /// Sends `edge` to the store that leads the first region, and waits until that store reports a
+    /// cycle.
     async fn ask(&self, edge: &WaitFor) -> Result<Circle, SchedulerError> {
         let channel = self.connect().await?;
         let entry = convert_txn::wait_to_proto(edge);
         let tp = DeadlockRequestType::Detect.into();
         let request = DeadlockRequest { tp, entry: Some(entry), ..DeadlockRequest::default() };
-        // It says one thing and then stays open: its end takes the edge back.
+        // Send one request and then keep the stream open, because closing it removes the edge.
         let requests =
             futures_util::stream::once(async { request }).chain(futures_util::stream::pending());
         let mut answers = DeadlockClient::new(channel).detect(requests).await?.into_inner();
@@ -126,7 +129,7 @@ impl DeadlockDetector {
             }
             Some(Err(status)) => Err(status.into()),
             None => {
-                Err(SchedulerError::new(Code::SchedulerUnreachable, "the detector has stopped"))
+                Err(SchedulerError::new(Code::SchedulerUnreachable, "deadlock detector closed the stream"))
             }
         }
     }
@@ -139,7 +142,7 @@ impl DeadlockDetector {
         }
         let unreachable = |reason: String| SchedulerError::new(Code::SchedulerUnreachable, reason);
         let leader = placement.first_leader().await?;
-        let leader = leader.ok_or_else(|| unreachable("nobody leads the first region".into()))?;
+        let leader = leader.ok_or_else(|| unreachable("the first region has no leader".into()))?;
         let address = placement.store_address(leader).await?;
         let way = client::dial::Way::to(&address, DIAL_WITHIN, placement.security())?;
         let channel = way.connect().await;
@@ -149,14 +152,15 @@ impl DeadlockDetector {
     }
 }
 
-/// Edges that somebody has put into the graph here.
+/// The edges that one waiter or stream has added to the local graph. They are removed when the
+/// session is dropped.
 pub(crate) struct Watch {
     detector: DeadlockDetector,
     edges: Vec<WaitFor>,
 }
 
 impl Watch {
-    /// Puts one more, unless it closes a circle.
+    /// Adds an edge. If it would create a cycle, returns the cycle instead.
     pub(crate) fn wait(&mut self, edge: WaitFor) -> Option<Circle> {
         let now = self.detector.inside.clock.monotonic().as_millis() as u64;
         let circle = self.detector.graph().wait(edge.clone(), now);
@@ -166,13 +170,13 @@ impl Watch {
         circle
     }
 
-    /// Takes one back.
+    /// Removes an edge.
     pub(crate) fn forget(&mut self, edge: &WaitFor) {
         self.detector.graph().forget(edge);
         self.edges.retain(|other| other != edge);
     }
 
-    /// Takes all of a transaction back.
+    /// Removes all edges on which the transaction `start_ts` waits.
     pub(crate) fn forget_txn(&mut self, start_ts: TimeStamp) {
         self.detector.graph().forget_txn(start_ts);
         self.edges.retain(|other| other.start_ts != start_ts);

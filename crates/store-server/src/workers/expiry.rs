@@ -1,14 +1,15 @@
-//! Removes expired keys.
+//! The background task that deletes raw keys whose TTL has expired.
 
 use std::time::Duration;
 
 use rpc::{net::listen, process::Process, timer};
 use storage::Storage;
 
-/// Keys that one step of the search for expired keys looks at, between which it makes room for others.
+/// The number of keys scanned per step before yielding to other tasks.
 const SWEEP_KEYS: usize = 4096;
 
-/// Looks for expired keys every `interval` and removes them, a few at a time.
+/// Scans for expired keys every `interval` and deletes them in batches. Runs until the process
+/// drains.
 pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) {
     let mut tick = timer::ticks(interval);
     loop {
@@ -21,7 +22,7 @@ pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) 
                 Ok(step) if step.finished => break,
                 Ok(_) => tokio::task::yield_now().await,
                 Err(error) => {
-                    tracing::warn!(%error, code = %error.code(), "expired keys could not be removed");
+                    tracing::warn!(%error, code = %error.code(), "failed to delete expired keys");
                     break;
                 }
             }

@@ -1,4 +1,5 @@
-//! Old versions go when the scheduler's safe point has moved: the timer of a store, and one pass over its regions at a time.
+//! The MVCC GC worker. It polls the scheduler's GC safe point, and runs a pass over the store's
+//! regions whenever the safe point advances. Only one pass runs at a time.
 
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use types::{ApiMode, TimeStamp};
 
 use crate::scheduler_client::{SchedulerClient, SchedulerError};
 
-/// Asks for the safe point every `interval`, and removes what nobody needs under it. Ends when the process drains.
+/// Polls the safe point every `interval` and deletes the obsolete versions below it. Runs until the
+/// process drains.
 ///
-/// A pass that fails goes on with the next question, and so do regions that came to this store after their turn.
+/// A failed pass resumes at the next poll. Regions that moved to this store after the pass had
+/// covered their range are also collected then.
 pub(crate) async fn run(
     storage: Storage,
     placement: SchedulerClient,
@@ -27,7 +30,7 @@ pub(crate) async fn run(
         let safe_point = match placement.gc_safe_point().await {
             Ok(safe_point) => safe_point,
             Err(error) => {
-                tracing::debug!(%error, code = %error.code, "the scheduler does not say the safe point");
+                tracing::debug!(%error, code = %error.code, "failed to fetch GC safe point from scheduler");
                 continue;
             }
         };
@@ -35,7 +38,7 @@ pub(crate) async fn run(
             continue;
         }
         if let Err(error) = learn_key_mode(&storage, &placement).await {
-            tracing::debug!(%error, code = %error.code, "the scheduler does not say the key mode");
+            tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
             continue;
         }
         let pass = match &mut pass {
@@ -52,7 +55,7 @@ pub(crate) async fn run(
             match pass.step(&storage).await {
                 Ok(some) => keys += some,
                 Err(error) => {
-                    tracing::warn!(%safe_point, %error, code = %error.code(), "old versions could not be removed");
+                    tracing::warn!(%safe_point, %error, code = %error.code(), "MVCC GC failed");
                     break;
                 }
             }
@@ -62,12 +65,13 @@ pub(crate) async fn run(
             tokio::task::yield_now().await;
         }
         if pass.is_finished() && !is_done {
-            tracing::info!(%safe_point, keys, "old versions were removed");
+            tracing::info!(%safe_point, keys, "MVCC GC finished");
         }
     }
 }
 
-/// A store whose regions came from others may not know that they hold transactional data.
+/// Fetches the cluster's key mode from the scheduler if this store does not know it yet. A store
+/// that received its regions from other stores may not know that they contain transactional data.
 pub(crate) async fn learn_key_mode(
     storage: &Storage,
     placement: &SchedulerClient,

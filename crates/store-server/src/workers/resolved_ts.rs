@@ -1,4 +1,5 @@
-//! Looks up to where commits are over when the replicated store asks (`raftstore/src/store/resolved.rs`), one look at a time.
+//! Advances the resolved timestamp by scanning the store's locks when the raftstore requests it
+//! (`raftstore/src/store/resolved.rs`). Only one scan runs at a time.
 
 use std::{
     sync::{
@@ -15,10 +16,11 @@ use tokio::runtime::Handle;
 use super::mvcc_gc::learn_key_mode;
 use crate::scheduler_client::SchedulerClient;
 
-/// After a look nobody looks for so many times as long: with a million locks it takes a while, and must not take a processor.
+/// After a scan, the next one is delayed by this multiple of its duration. Scanning a million locks
+/// is slow, and this limits scans to a tenth of one CPU core.
 const REST: u32 = 9;
 
-/// Looks at the locks of a store.
+/// Runs the resolved-ts lock scans of a store.
 #[derive(Clone, Debug)]
 pub(crate) struct Resolver {
     storage: Storage,
@@ -29,7 +31,7 @@ pub(crate) struct Resolver {
 }
 
 impl Resolver {
-    /// Must be called on a tokio runtime, on which it will look.
+    /// Creates a resolver. Must be called on the Tokio runtime that should run the scans.
     pub(crate) fn new(
         storage: Storage,
         placement: SchedulerClient,
@@ -39,8 +41,9 @@ impl Resolver {
         Resolver { storage, placement, runtime, clock, is_busy }
     }
 
-    /// Begins a look that was asked for after the tick `since`. While another one is under way, and for a while after a long
-    /// one, nothing happens: it will be asked for again.
+    /// Starts a scan that the raftstore requested after tick `since`. Does nothing while another
+    /// scan is in flight or during the cooldown after a long scan. The raftstore repeats the
+    /// request later.
     pub(crate) fn look(&self, since: u64) {
         if self.is_busy.swap(true, Ordering::AcqRel) {
             return;
@@ -55,19 +58,19 @@ impl Resolver {
         });
     }
 
-    /// Returns how long it has kept a processor, at most.
+    /// Runs one scan and returns its duration, which is an upper bound on its CPU time.
     async fn look_now(&self, since: u64) -> Duration {
         if let Err(error) = learn_key_mode(&self.storage, &self.placement).await {
-            tracing::debug!(%error, code = %error.code, "the scheduler does not say the key mode");
+            tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
         }
         let Some(ts) = self.storage.ts_to_resolve().await else { return Duration::ZERO };
         let (storage, began) = (self.storage.clone(), self.clock.monotonic());
         match tokio::task::spawn_blocking(move || storage.resolve(since, ts)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, code = %error.code(), "locks could not be looked at");
+                tracing::warn!(%error, code = %error.code(), "resolved-ts lock scan failed");
             }
-            Err(error) => tracing::warn!(%error, "a look at locks did not end"),
+            Err(error) => tracing::warn!(%error, "resolved-ts lock scan panicked or was cancelled"),
         }
         self.clock.monotonic() - began
     }

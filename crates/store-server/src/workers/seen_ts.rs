@@ -1,4 +1,5 @@
-//! Persists the latest timestamp that the store has seen, so that a restored scheduler can continue above it.
+//! Persists the latest timestamp that the store has seen, so that a scheduler restored from a
+//! backup can resume the TSO above it.
 
 use rpc::{
     net::listen,
@@ -8,7 +9,7 @@ use rpc::{
 use storage::Storage;
 use types::{ClusterLevel, Seen};
 
-/// Records the timestamp periodically until the process drains.
+/// Persists the timestamp periodically until the process drains.
 pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process) {
     let mut tick = timer::ticks(storage::RECORD_INTERVAL);
     loop {
@@ -23,7 +24,7 @@ pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process)
         let recorder = storage.clone();
         let recorded = blocking(move || recorder.record_seen(ts)).await;
         if let Err(error) = recorded {
-            tracing::warn!(%error, "the latest timestamp could not be written down");
+            tracing::warn!(%error, "failed to persist the latest seen timestamp");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Transactional requests and errors between the wire and the inside.
+//! Conversions between protobuf messages and the internal types for transactional requests and
+//! errors.
 
 use proto::{deadlock, kvrpcpb};
 use txn::{
@@ -7,7 +8,7 @@ use txn::{
 };
 use types::{Bytes, TimeStamp};
 
-/// How a request reads at `version`.
+/// Returns the read options for a request that reads at `version`.
 pub(crate) fn read(context: Option<&kvrpcpb::Context>, version: u64) -> Read<'_> {
     let Some(context) = context else { return Read::at(TimeStamp(version)) };
     let isolation = match context.isolation_level() {
@@ -23,10 +24,10 @@ pub(crate) fn read(context: Option<&kvrpcpb::Context>, version: u64) -> Read<'_>
     }
 }
 
-/// A mutation of a prewrite.
+/// Converts a prewrite mutation from protobuf.
 ///
 /// # Errors
-/// One that no prewrite can have.
+/// Returns an error if the mutation's operation is not valid in a prewrite.
 pub(crate) fn mutation(
     mutation: kvrpcpb::Mutation,
     action: kvrpcpb::prewrite_request::PessimisticAction,
@@ -35,11 +36,12 @@ pub(crate) fn mutation(
     let op = match mutation.op() {
         kvrpcpb::Op::Put => MutationOp::Put,
         kvrpcpb::Op::Del => MutationOp::Del,
-        // Nobody shares a lock here: the first one has it alone, and the others wait.
+        // Shared locks are treated as exclusive: the first transaction takes the lock and the
+        // others wait.
         kvrpcpb::Op::Lock | kvrpcpb::Op::SharedLock => MutationOp::Lock,
         kvrpcpb::Op::Insert => MutationOp::Insert,
         kvrpcpb::Op::CheckNotExists => MutationOp::CheckNotExists,
-        other => return Err(format!("a prewrite can't have a mutation {}", other.as_str_name())),
+        other => return Err(format!("invalid mutation type {} in prewrite", other.as_str_name())),
     };
     let assertion = assertion(mutation.assertion());
     let pessimistic = match action {
@@ -66,12 +68,12 @@ pub(crate) fn assertion_level(level: kvrpcpb::AssertionLevel) -> AssertionLevel 
     }
 }
 
-/// A lock that was found on a user's key, as clients get it.
+/// Converts a user key and the lock found on it to protobuf.
 pub(crate) fn found_lock((key, lock): (Bytes, Lock)) -> kvrpcpb::LockInfo {
     lock_to_proto(lock.into_info(key))
 }
 
-/// A lock as clients get it.
+/// Converts a lock to protobuf.
 pub(crate) fn lock_to_proto(lock: LockInfo) -> kvrpcpb::LockInfo {
     let kind = lock_kind(lock.kind);
     kvrpcpb::LockInfo {
@@ -90,7 +92,7 @@ pub(crate) fn lock_to_proto(lock: LockInfo) -> kvrpcpb::LockInfo {
     }
 }
 
-/// What a lock is for.
+/// Converts a lock type to protobuf.
 pub(crate) fn lock_kind(kind: LockKind) -> kvrpcpb::Op {
     match kind {
         LockKind::Put => kvrpcpb::Op::Put,
@@ -100,7 +102,8 @@ pub(crate) fn lock_kind(kind: LockKind) -> kvrpcpb::Op {
     }
 }
 
-/// An error in words. Programs look for those of TiKV's clients in it, and begin the transaction anew.
+/// Formats a key error as a message. Applications match on TiKV's error names to decide whether to
+/// retry the transaction, so those names are included.
 fn text(error: &KeyError) -> String {
     let known_as = match error {
         KeyError::WriteConflict { .. } => "write conflict",
@@ -113,7 +116,8 @@ fn text(error: &KeyError) -> String {
     format!("{known_as}: {error}")
 }
 
-/// Why a key refused a request, as clients get it. What has no field of its own ends the transaction.
+/// Converts a key error to protobuf. An error without a dedicated field is sent as `abort`, which
+/// ends the transaction.
 pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
     let text = text(&error);
     let mut out = kvrpcpb::KeyError::default();
@@ -127,7 +131,7 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
             primary,
             reason,
         } => {
-            // Who does not know the field reads this.
+            // Clients that do not know the `conflict` field read `retryable` instead.
             out.retryable = text;
             out.conflict = Some(kvrpcpb::WriteConflict {
                 start_ts: start_ts.0,
@@ -142,7 +146,8 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
             out.already_exist = Some(kvrpcpb::AlreadyExist { key });
         }
         KeyError::Deadlock { lock_ts, lock_key, deadlock_key_hash, wait_chain } => {
-            // Over the last edge but one somebody waits for who asked.
+            // The second-to-last edge is the one on which another transaction waits for the
+            // requester.
             let closing = wait_chain.iter().rev().nth(1);
             out.deadlock = Some(kvrpcpb::Deadlock {
                 lock_ts: lock_ts.0,
@@ -202,7 +207,7 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
     out
 }
 
-/// An edge on the wire.
+/// Converts a wait-for edge to protobuf.
 pub(crate) fn wait_to_proto(edge: &WaitFor) -> deadlock::WaitForEntry {
     deadlock::WaitForEntry {
         txn: edge.start_ts.0,
@@ -214,7 +219,7 @@ pub(crate) fn wait_to_proto(edge: &WaitFor) -> deadlock::WaitForEntry {
     }
 }
 
-/// Counterpart of [`wait_to_proto`].
+/// Converts a wait-for edge from protobuf. This is the inverse of [`wait_to_proto`].
 pub(crate) fn wait(entry: deadlock::WaitForEntry) -> WaitFor {
     WaitFor {
         start_ts: TimeStamp(entry.txn),
@@ -224,7 +229,7 @@ pub(crate) fn wait(entry: deadlock::WaitForEntry) -> WaitFor {
     }
 }
 
-/// A pair, or why it can't be read. The key of a lock stands in the lock.
+/// Builds a protobuf pair that holds either the key's value or the error from reading it.
 pub(crate) fn pair(key: Bytes, found: Result<Bytes, KeyError>) -> kvrpcpb::KvPair {
     match found {
         Ok(value) => kvrpcpb::KvPair { key, value, ..kvrpcpb::KvPair::default() },
@@ -236,7 +241,8 @@ pub(crate) fn pair(key: Bytes, found: Result<Bytes, KeyError>) -> kvrpcpb::KvPai
     }
 }
 
-/// The key that an error is about, for answers that have a place for it beside the error.
+/// Returns the key that an error refers to, or an empty key if it has none. Used for responses that
+/// carry the key next to the error.
 pub(crate) fn key_of(error: &KeyError) -> Bytes {
     match error {
         KeyError::Locked(lock) => lock.key.clone(),

@@ -1,4 +1,7 @@
-//! The locks of an answer. It is whole or refused: clients take a short one for the end of the region.
+//! Collects the locks for a lock scan response under the memory quota.
+//!
+//! The response is either complete or rejected. It is never truncated, because clients take a short
+//! response to mean that the region has no more locks.
 
 use std::{future::Future, time::Duration};
 
@@ -12,14 +15,18 @@ use types::{Bytes, KeyRange};
 use super::convert_txn::found_lock;
 use crate::kv::reads::Reads;
 
-/// Some locks, and where to go on.
+/// A page of locks, and the key to resume from.
 type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
 
-/// Lists the locks of `range`, at most `limit` (0: all), page by page: `look` gets the rest of the range, and how many are still
-/// wanted. If there is no room for them in memory, it lets go of those that it has, waits, and begins anew.
+/// Lists up to `limit` locks in `range`, or all of them if `limit` is 0. `scan_page` is called for
+/// each page with the remaining range and the remaining limit.
+///
+/// If the memory quota cannot fit the locks, this drops the locks collected so far, waits for quota
+/// and restarts the scan.
 ///
 /// # Errors
-/// Those of `look`; there was no room in `time_max`, or there never will be.
+/// Returns any error from `scan_page`. Also fails if no memory becomes available within `timeout`,
+/// or if the locks can never fit in the quota.
 pub(crate) async fn list<F>(
     reads: &Reads,
     time_max: Duration,
@@ -53,7 +60,7 @@ where
     Ok(listed.into_locks())
 }
 
-/// Locks, and the memory that is held for them.
+/// The locks collected so far, and their memory reservation.
 #[derive(Debug)]
 struct FoundLocks {
     locks: Vec<LockInfo>,
@@ -73,7 +80,7 @@ impl FoundLocks {
         }
     }
 
-    /// For the answer. The last one has the memory of all with it.
+    /// Returns the locks for the response, attaching the memory reservation to the last lock.
     fn into_locks(mut self) -> Vec<LockInfo> {
         if let Some(last) = self.locks.last_mut() {
             last.key = self.held.keep_with(std::mem::take(&mut last.key));
@@ -98,10 +105,10 @@ mod tests {
     use super::*;
     use rpc::admission::memory_quota::MemoryQuota;
 
-    /// So many pages of locks; each takes a quarter of a mebibyte.
+    /// Returns a scan function that yields `count` pages of locks, of 256 KiB each.
     fn pages(count: usize) -> impl FnMut(KeyRange, usize) -> Ready<Result<Page, Error>> {
         let key = Bytes::from(vec![b'k'; limits::KEY_BYTES_MAX]);
-        // Two keys in each.
+        // Each lock holds two maximum-size keys: the locked key and the primary.
         let lock = Lock::new(LockKind::Put, key.clone(), TimeStamp(1), 1);
         move |rest, _| {
             let next = Bytes::from(vec![0; rest.start.len() + 1]);
@@ -120,11 +127,11 @@ mod tests {
         let others = quota.count(vec![0; 600 << 10].into());
         {
             let mut waits = pin!(list(&reads, time, KeyRange::all(), 0, pages(3)));
-            // It looks once more after every page.
+            // The scan yields after each page, so poll repeatedly to reach the quota wait.
             for _ in 0..4 {
                 assert!(waits.as_mut().poll(&mut cx).is_pending());
             }
-            assert_eq!(quota.held(), 600 << 10, "whoever waits holds nothing");
+            assert_eq!(quota.held(), 600 << 10, "a waiting scan should hold no memory");
             drop(others);
             let found = loop {
                 if let Poll::Ready(found) = waits.as_mut().poll(&mut cx) {

@@ -1,15 +1,19 @@
-//! Verifies what a restricted caller claims about a transaction.
+//! Verifies a restricted caller's claims about a transaction.
 //!
-//! In Percolator any client that encounters a lock resolves it, and the store trusts that client about the current time, the
-//! primary key and the outcome. A caller that may only read, or is limited to a prefix, gets no such trust:
+//! In Percolator, any client that encounters a lock resolves it. The store trusts that client about
+//! the current time, the primary key and the transaction's outcome. A read-only or prefix-limited
+//! caller is not trusted in this way:
 //!
 //! - The current time comes from the scheduler.
-//! - A lock is committed or rolled back only as its primary has decided. The store asks the primary (`kv/txn/status.rs`).
-//! - A missing primary is rolled back only if an expired lock names it.
-//! - The store recovers an expired async-commit transaction itself. Until then the caller sees an ordinary live lock.
+//! - A lock is committed or rolled back only if its primary records that outcome. The store checks
+//!   the primary itself (`kv/txn/status.rs`).
+//! - A missing primary is rolled back only if an expired lock points to it.
+//! - The store recovers an expired async-commit transaction itself. Until then, the caller sees an
+//!   ordinary live lock.
 //!
-//! A writer with a prefix is trusted with a transaction that is *confined*: all of its locks, and all keys that they name, are
-//! below the prefix. Proving that takes a search of all stores, so each store remembers the locks that such writers created.
+//! A prefix-limited writer is trusted with a *confined* transaction, meaning that all of the
+//! transaction's locks, and all keys that they refer to, are within the prefix. Proving this
+//! requires a search of all stores, so each store caches the locks that such writers created.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -42,19 +46,22 @@ use super::{
 };
 use crate::kv::{KvService, STEPS_OF_GET};
 
-/// For how long the store extrapolates the last timestamp that it fetched from the scheduler.
+/// The maximum time for which the store extrapolates from the last timestamp that it fetched from
+/// the scheduler.
 const EXTRAPOLATE_FOR: Duration = Duration::from_secs(1);
 
-/// How far a timestamp may exceed that estimate without a new fetch. It covers the latency of the last fetch.
+/// How far a timestamp may exceed the extrapolated time before the store fetches a new one. This
+/// covers the latency of the last fetch.
 const ESTIMATE_SLACK: Duration = Duration::from_millis(20);
 
-/// The remaining TTL that is reported when a lock has disappeared or cannot be found. The client then repeats its request.
+/// The remaining TTL to report for a lock that has disappeared or cannot be found. The client
+/// retries its request after this delay.
 const RETRY_AFTER_MS: u64 = 20;
 
-/// The size of one generation of [`CreatedLocks`].
+/// The maximum number of entries in one generation of [`CreatedLocks`].
 const CREATED_LOCKS_MAX: usize = 1 << 17;
 
-/// The state that the checks share across the requests of one store.
+/// Verification state that all requests to a store share.
 #[derive(Debug, Default)]
 pub(crate) struct GuardState {
     /// The last timestamp fetched from the scheduler, and the monotonic time of its arrival.
@@ -63,7 +70,8 @@ pub(crate) struct GuardState {
     hasher: RandomState,
 }
 
-/// Keyed hashes of the most recent locks that writers with a prefix created. A missing entry only costs a search.
+/// A cache of the most recent locks created by prefix-limited writers, stored as keyed hashes. A
+/// cache miss only costs a search of all stores.
 #[derive(Debug, Default)]
 struct CreatedLocks {
     current: HashSet<u64>,
@@ -82,7 +90,7 @@ impl GuardState {
         }
     }
 
-    /// Whether a writer limited to `space` created `found`.
+    /// Returns true if the cache shows that a writer limited to `space` created the lock `found`.
     fn was_created_in(&self, space: &Space, found: &LockInfo) -> bool {
         let hash = self.hasher.hash_one((space, found.lock_version, &found.key));
         let created = lock(&self.created);
@@ -95,15 +103,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether all keys that `lock` names are in `space`.
+/// Returns true if the key, primary and secondaries of `lock` are all in `space`.
 fn is_inside(space: &Space, lock: &LockInfo) -> bool {
     space.has_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
 }
 
-/// The locks that a verified request may end.
+/// The locks that a request may resolve after verification.
 #[derive(Debug, Default)]
 struct Verified {
-    /// The keys on which the claimed outcome may be applied.
+    /// The keys to which the claimed outcome may be applied.
     decided: Vec<Bytes>,
     /// Pessimistic locks that an undecided transaction no longer uses.
     abandoned: Vec<LockInfo>,
@@ -112,8 +120,8 @@ struct Verified {
 impl KvService {
     /// Rejects a restricted caller's timestamp if the scheduler has not issued it yet.
     ///
-    /// A read raises `max_ts`, and async-commit and one-phase transactions commit above `max_ts`. A read in the future would
-    /// therefore hide other clients' commits until then.
+    /// A read raises `max_ts`, and async-commit and 1PC transactions commit above `max_ts`. A read
+    /// at a future timestamp would therefore hide other clients' commits until that time.
     pub(crate) async fn check_issued(&self, ts: TimeStamp) -> Result<(), KeyError> {
         if self.limits().is_none() || ts == TimeStamp::MAX {
             return Ok(());
@@ -125,7 +133,8 @@ impl KvService {
         }
         match Box::pin(self.scheduler_time()).await {
             Ok(limit) if limit < ts => Err(KeyError::InTheFuture { ts, limit }),
-            // Reads continue without a scheduler. The coarser check that applies to all callers still bounds them.
+            // Allow the read if the scheduler is unavailable. The coarser check that applies to all
+            // callers still bounds the timestamp.
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -137,7 +146,8 @@ impl KvService {
         Ok(now)
     }
 
-    /// Admits a prewrite or a pessimistic lock request, unless it would modify the lock of a transaction that is not confined.
+    /// Authorizes a prewrite or pessimistic lock request. Fails if it would modify a lock of a
+    /// transaction that is not confined to the caller's prefix.
     pub(crate) async fn admit_locks(
         &self,
         limits: &Limits,
@@ -164,11 +174,11 @@ impl KvService {
         if locks.is_empty() || self.is_trusted(limits, start_ts, &locks).await? {
             return Ok(());
         }
-        let what = format!("modify the locks of transaction {start_ts}, which has other keys");
+        let what = format!("modify the locks of transaction {start_ts}, which also covers other keys");
         Err(Failure::abort(limits.reject(&what)))
     }
 
-    /// Admits a commit at `commit_ts`, or a rollback if that is zero.
+    /// Authorizes a commit at `commit_ts`, or a rollback if `commit_ts` is zero.
     pub(crate) async fn admit_ending(
         &self,
         limits: &Limits,
@@ -186,7 +196,7 @@ impl KvService {
         }
     }
 
-    /// Executes a ResolveLock request. An empty key list means the whole region.
+    /// Verifies and executes a ResolveLock request. An empty key list means the whole region.
     pub(crate) async fn guarded_resolve(
         &self,
         limits: &Limits,
@@ -198,7 +208,8 @@ impl KvService {
         self.end_verified(limits, context, &command.keys, claims, |_| true).await
     }
 
-    /// Executes a PessimisticRollback request. An empty key list means the whole region.
+    /// Verifies and executes a PessimisticRollback request. An empty key list means the whole
+    /// region.
     pub(crate) async fn guarded_unlock(
         &self,
         limits: &Limits,
@@ -209,7 +220,8 @@ impl KvService {
         self.end_verified(limits, context, &keys, claims, move |lock| command.is_for(lock)).await
     }
 
-    /// Ends the locks on `keys`, or in the whole region, as far as the `claims` about their transactions are true.
+    /// Resolves the locks on `keys`, or in the whole region if `keys` is empty. Each transaction's
+    /// outcome in `claims` is verified before it is applied.
     async fn end_verified(
         &self,
         limits: &Limits,
@@ -257,7 +269,8 @@ impl KvService {
                 let txns = [(start_ts, commit_ts)].into();
                 self.write(context, ResolveLocks { keys: decided, txns }).await?;
             }
-            // The transaction may lock or prewrite these keys again meanwhile. PessimisticRollback leaves such locks alone.
+            // The transaction may lock or prewrite these keys again in the meantime.
+            // PessimisticRollback does not remove such newer locks.
             if let Some(latest) = abandoned.iter().map(|lock| lock.lock_for_update_ts).max() {
                 let keys = abandoned.into_iter().map(|lock| lock.key).collect();
                 let for_update_ts = TimeStamp(latest);
@@ -272,8 +285,8 @@ impl KvService {
         Ok(())
     }
 
-    /// Checks a claim about `locks`, which belong to the transaction `start_ts`. The claim is a commit timestamp, zero for a
-    /// rollback, or `None` for the release of pessimistic locks.
+    /// Verifies a claim about `locks`, which belong to the transaction `start_ts`. The claim is a
+    /// commit timestamp, zero for a rollback, or `None` for the release of pessimistic locks.
     async fn verify(
         &self,
         limits: &Limits,
@@ -290,7 +303,7 @@ impl KvService {
             return Ok(verified);
         }
         let now = self.scheduler_time().await?;
-        // The pessimistic locks of one transaction may name different primaries.
+        // The pessimistic locks of one transaction may point to different primaries.
         let mut statuses: BTreeMap<(Bytes, bool), Status> = BTreeMap::new();
         for lock in locks {
             let group = (lock.primary_lock.clone(), is_pessimistic(&lock));
@@ -307,7 +320,8 @@ impl KvService {
                 status if is_pessimistic(&lock) && status.frees(&lock, now) => {
                     verified.abandoned.push(lock)
                 }
-                // A client may have seen the primary lock expire. This lock stays until its own TTL ends.
+                // The client may have seen the primary lock expire. Keep this lock until its own
+                // TTL expires.
                 Status::Missing if is_pessimistic(&lock) => {}
                 _ => return Err(unproven(limits, start_ts, claim)),
             }
@@ -315,7 +329,8 @@ impl KvService {
         Ok(verified)
     }
 
-    /// Whether the caller is a writer with a prefix, and the transaction that holds `locks` is confined to that prefix.
+    /// Returns true if the caller is a prefix-limited writer and the transaction that holds `locks`
+    /// is confined to its prefix.
     async fn is_trusted(
         &self,
         limits: &Limits,
@@ -332,13 +347,14 @@ impl KvService {
         Ok(self.find_lock(start_ts, |lock| !is_inside(space, lock)).await?.is_none())
     }
 
-    /// Whether `locks` is not empty and a writer with the caller's prefix created all of them on this store.
+    /// Returns true if `locks` is not empty and a writer with the caller's prefix created all of
+    /// them on this store.
     fn are_created_by(&self, limits: &Limits, locks: &[LockInfo]) -> bool {
         let Some(space) = limits.writable_space() else { return false };
         !locks.is_empty() && locks.iter().all(|lock| self.guard().was_created_in(space, lock))
     }
 
-    /// The locks on `keys` that `is_meant` accepts.
+    /// Returns the locks on `keys` that match `filter`.
     async fn locks_on(
         &self,
         context: &RequestContext,
@@ -357,7 +373,8 @@ impl KvService {
         Ok(self.look_at_records(context, steps, look).await?)
     }
 
-    /// Returns `keys` in their order without duplicates, after checking that they are valid and in the request's region.
+    /// Checks that `keys` are valid and in the request's region. Returns them in their original
+    /// order, without duplicates.
     fn checked_keys(
         &self,
         context: &RequestContext,
@@ -369,7 +386,8 @@ impl KvService {
         if let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) {
             let range = KeyRange { start: first.clone(), end: [&last[..], &[0]].concat().into() };
             match self.storage().check_txn_range(context, &range) {
-                // The scheduler may not know the split yet. The look at the records reports it once the scheduler does.
+                // The scheduler may not know about the split yet. The subsequent `read_mvcc` call
+                // returns this error once it does.
                 Err(storage::Error::Region(types::RegionError::EpochNotMatch { .. })) => {}
                 checked => checked?,
             }
@@ -378,7 +396,8 @@ impl KvService {
         Ok(keys.iter().filter(|key| seen.insert(*key)).cloned().collect())
     }
 
-    /// Answers a CheckTxnStatus request. `None` means that the request may be executed as sent.
+    /// Verifies a CheckTxnStatus request and builds its response. Returns `None` if the request may
+    /// be executed as sent.
     pub(crate) async fn guard_status(
         &self,
         limits: &Limits,
@@ -392,7 +411,8 @@ impl KvService {
             let keys = std::slice::from_ref(named);
             let locks =
                 self.locks_on(&context, keys, move |lock| lock.start_ts == start_ts).await?;
-            // The search is worth its cost only for a client that ends its own transaction before the TTL does.
+            // Searching all stores is only worth the cost if the client is rolling back its own
+            // transaction before the TTL expires.
             let ends_early = request.current_ts == TimeStamp::MAX.0;
             if self.are_created_by(limits, &locks)
                 || (ends_early && self.is_trusted(limits, start_ts, &locks).await?)
@@ -408,7 +428,7 @@ impl KvService {
         let retry = || retry_soon(request, now);
         let is_own = |lock: &LockInfo| self.may_touch(&lock.key);
 
-        // The lock that the caller has encountered.
+        // Find the lock that the caller encountered.
         let met = match primary {
             Primary::Inside => {
                 let status = self.status_at(named, start_ts, reader_ts, now).await?;
@@ -432,12 +452,13 @@ impl KvService {
                 Some(met) => met,
                 None => return Ok(Some(retry())),
             },
-            // A store of an older version shows the real primary.
+            // Stores running an older version do not redact the primary key, so the caller may know
+            // it.
             Primary::Outside => {
                 let met =
                     self.find_lock(start_ts, |lock| is_own(lock) && lock.primary_lock == named);
                 met.await?.ok_or_else(|| {
-                    let what = format!("check transaction {start_ts} at {}", key::display(named));
+                    let what = format!("check the status of transaction {start_ts} at key {}", key::display(named));
                     Failure::abort(limits.reject(&what))
                 })?
             }
@@ -452,7 +473,8 @@ impl KvService {
         }))
     }
 
-    /// Answers a Cleanup request. `None` means that the request may be executed as sent.
+    /// Verifies a Cleanup request and builds its response. Returns `None` if the request may be
+    /// executed as sent.
     pub(crate) async fn guard_cleanup(
         &self,
         limits: &Limits,
@@ -473,7 +495,8 @@ impl KvService {
         }))
     }
 
-    /// Answers a CheckSecondaryLocks request. `None` means that the request may be executed as sent.
+    /// Verifies a CheckSecondaryLocks request and builds its response. Returns `None` if the
+    /// request may be executed as sent.
     pub(crate) async fn guard_secondaries(
         &self,
         limits: &Limits,
@@ -482,7 +505,8 @@ impl KvService {
         let (context, start_ts) =
             (context(request.context.as_ref()), TimeStamp(request.start_version));
         let keys = self.checked_keys(&context, &request.keys)?;
-        // The command stops at the first key without a prewrite lock, and rolls that key back unless it has a record.
+        // CheckSecondaryLocks stops at the first key without a prewrite lock, and rolls that key
+        // back unless it has a commit or rollback record. Find the key that it would roll back.
         let look = move |snapshot: &dyn Snapshot, _: &Region| {
             let mut reader = Reader::new(snapshot);
             for user_key in &keys {
@@ -523,7 +547,7 @@ impl KvService {
     }
 }
 
-/// The rejection of a claim that the transaction's primary does not confirm.
+/// Builds the error for a claim that the transaction's primary does not confirm.
 fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> Failure {
     let what = match claim {
         None => format!("release the locks of transaction {start_ts}"),
@@ -533,7 +557,8 @@ fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> F
     Failure::abort(limits.reject(&format!("{what}: its primary key does not record that outcome")))
 }
 
-/// The response for a transaction that is decided or has a primary lock. Any other status is returned as the error.
+/// Builds the response for a transaction that is committed, is rolled back or has a live primary
+/// lock. Returns any other status as `Err`.
 fn outcome(
     request: &CheckTxnStatusRequest,
     status: Status,
@@ -548,7 +573,8 @@ fn outcome(
     }
 }
 
-/// The response to a request that names its primary directly, when no lock proves that the transaction is overdue.
+/// Builds the response to a request for a primary inside the caller's prefix, when no lock proves
+/// that the transaction has expired.
 fn direct_response(
     request: &CheckTxnStatusRequest,
     status: Status,
@@ -569,7 +595,8 @@ fn direct_response(
             Err(KeyError::TxnNotFound { start_ts, primary }.into())
         }
         Err(_) if request.resolving_pessimistic_lock => Ok(ended(Action::LockNotExistDoNothing)),
-        // After TxnNotFound, client-go would repeat this request without a pause.
+        // Do not return TxnNotFound, because client-go would retry this request without backing
+        // off.
         Err(_) => Ok(retry_soon(request, now)),
     }
 }
@@ -578,14 +605,15 @@ fn ended(action: Action) -> CheckTxnStatusResponse {
     CheckTxnStatusResponse { action: action.into(), ..Default::default() }
 }
 
-/// Reports a live transaction. The lock names only the requested key and hides async commit, so that the client neither learns
-/// other keys nor starts a recovery of its own.
+/// Builds the response for a live transaction. The returned lock contains only the requested key
+/// and hides async commit, so the client cannot learn other keys and does not start its own
+/// recovery.
 fn live(
     request: &CheckTxnStatusRequest,
     lock: &LockInfo,
     action: Action,
 ) -> CheckTxnStatusResponse {
-    // Clients take a TTL of zero for the end of the transaction.
+    // Clients treat a TTL of zero as a finished transaction.
     let lock_ttl = lock.lock_ttl.max(1);
     let lock = LockInfo {
         key: request.primary_key.clone(),
@@ -601,7 +629,8 @@ fn live(
     CheckTxnStatusResponse { lock_ttl, lock_info: Some(Box::new(lock)), ..ended(action) }
 }
 
-/// Reports a transaction that is about to expire, so that the client retries the request that encountered the lock.
+/// Builds a response that shows the transaction as about to expire, so that the client soon retries
+/// the request that encountered the lock.
 fn retry_soon(request: &CheckTxnStatusRequest, now: TimeStamp) -> CheckTxnStatusResponse {
     let age = now.physical_ms().saturating_sub(TimeStamp(request.lock_ts).physical_ms());
     let lock = LockInfo { lock_ttl: age + RETRY_AFTER_MS, ..LockInfo::default() };

@@ -1,4 +1,4 @@
-//! What requests that wait for locks need of a server process: its timers, and the store that knows who waits for whom.
+//! Connects pessimistic lock waits to the server's timers and to the deadlock detector.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use types::{Bytes, TimeStamp};
 use super::status::Status;
 use crate::kv::KvService;
 
-/// One pessimistic lock request that may have to wait.
+/// The lock wait context of one pessimistic lock request.
 pub(crate) struct LockWaiter<'a> {
     pub(crate) kv: &'a KvService,
     /// The request's resource group tag, which a deadlock error reports in its wait chain.
@@ -38,7 +38,7 @@ impl Waiting for LockWaiter<'_> {
     }
 
     fn expiry<'a>(&'a self, locked: &'a LockInfo, now: TimeStamp) -> Pending<'a, ()> {
-        // A lock expires one millisecond after its last one.
+        // A lock is still valid in the last millisecond of its TTL, and expires in the next.
         let end = |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
         Box::pin(async move {
             let (mut now_ms, mut end_ms) = (now.physical_ms(), end(locked.ttl));
@@ -47,14 +47,15 @@ impl Waiting for LockWaiter<'_> {
                     tokio::time::sleep(Duration::from_millis(end_ms - now_ms)).await;
                     now_ms = end_ms;
                 }
-                // Heartbeats extend only the primary lock. Waiters of a live transaction must keep waiting, or they would
-                // retry in a tight loop and their deadlocks would go undetected.
+                // Heartbeats extend only the primary lock, so check its TTL. Waiters must keep
+                // waiting while the transaction is live. Otherwise they would retry in a tight
+                // loop, and their deadlocks would go undetected.
                 match self.kv.peek_status(&locked.primary, locked.start_ts).await {
                     Ok(Status::Live { lock, .. }) if now_ms < end(lock.lock_ttl) => {
                         end_ms = end(lock.lock_ttl);
                     }
                     Ok(_) => return,
-                    // The request's timeout ends the wait.
+                    // The status is unknown, so wait until the request times out.
                     Err(_) => return std::future::pending().await,
                 }
             }

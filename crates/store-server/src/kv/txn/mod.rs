@@ -1,10 +1,11 @@
-//! Transactional requests: one async function per RPC, as in `kv/mod.rs`.
+//! Handlers for transactional requests, with one async function per RPC as in `kv/mod.rs`.
 //!
-//! What a command decides is in `txn::commands`, how it comes about in `storage`'s executor. Here requests are turned
-//! into commands and results into answers. A key error about a whole request is an answer's `error`, and, where an
-//! answer has pairs, a pair as well: client-rust looks only there.
+//! The handlers convert requests to commands and results to responses. The command logic is in
+//! `txn::commands`, and the executor in `storage` runs it. A key error that applies to the whole
+//! request is set in the response's `error` field. If the response has pairs, the error is also
+//! returned as a pair, because client-rust checks only the pairs.
 //!
-//! Requests of callers that may only read, or are limited to a prefix, pass through `kv/txn/guard.rs` first.
+//! Requests from read-only or prefix-limited callers are first verified by `kv/txn/guard.rs`.
 
 pub(crate) mod convert_txn;
 mod found_locks;
@@ -55,20 +56,20 @@ use super::{
     },
 };
 
-/// What is answered to a commit of a key that was never prewritten.
+/// How to respond to a commit of a key that was never prewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnMissing {
-    /// That there is no lock to commit: what TiKV's clients need, or a prewrite that got lost would go unnoticed.
+    /// Report that the lock was not found. TiKV clients rely on this to detect a lost prewrite.
     Fail,
-    /// Success, and nothing is written: what the course's tests want.
+    /// Report success without writing anything, as the TinyKV course tests expect.
     Succeed,
 }
 
-/// Locks that are ended at once when a request names no keys.
+/// The number of locks resolved per batch when a request lists no keys.
 pub(crate) const ENDED_AT_ONCE: usize = 256;
-/// Locks that are listed from one snapshot, between which others get their turn.
+/// The number of locks scanned from one snapshot before yielding to other requests.
 const LOCKS_LISTED_AT_ONCE: usize = 4096;
-/// Reads of more steps begin in the read pool.
+/// Reads that cost more cursor steps than this start in the read pool.
 const STEPS_INLINE: usize = limits::READ_STEPS_INLINE as usize;
 
 impl KvService {
@@ -93,7 +94,8 @@ impl KvService {
                     turn_for(value.len()).await;
                     Ok(Ok(Some((at, value))))
                 }
-                // There is no room for so large a value now.
+                // The memory quota cannot fit this value right now. Wait for quota and read it
+                // again.
                 None => {
                     let key = key.clone();
                     let find =
@@ -152,7 +154,7 @@ impl KvService {
     }
 
     pub(crate) async fn kv_scan(&self, request: ScanRequest) -> ScanResponse {
-        // Backwards, the start is the upper bound.
+        // In a reverse scan, `start_key` is the upper bound.
         let range = if !request.reverse {
             KeyRange { start: request.start_key, end: request.end_key }
         } else {
@@ -186,8 +188,11 @@ impl KvService {
         }
     }
 
-    /// Reads at `version`: here if that is short, else in the read pool. `read` may be called several times, each time anew. The
-    /// inner error is about the state of a key. With the memory of what was read.
+    /// Runs `read` at `version`, inline if it is short and in the read pool otherwise. `read` may
+    /// be called several times, and must start from scratch each time.
+    ///
+    /// Returns the result and its memory reservation. The inner error is a key error, such as a
+    /// lock.
     pub(crate) async fn read_as_of<T: Send + 'static>(
         &self,
         context: Option<Context>,
@@ -217,7 +222,8 @@ impl KvService {
                 Err(error) => return Ok((Err(error), self.reads().memory().begin())),
             };
             let is_kept = leader_is_asked || !view.is_leased();
-            // Who holds a moment while he waits holds in memory all that is written meanwhile.
+            // Drop the snapshot if the read has to queue and can take a new one under the lease. A
+            // snapshot held while waiting would keep all concurrent writes in memory.
             let mut kept = Some(view).filter(|_| is_kept || steps <= STEPS_INLINE);
             let (context, read) = (Arc::clone(&context), Arc::clone(&read));
             let storage = self.storage().clone();
@@ -430,7 +436,8 @@ impl KvService {
         .await
     }
 
-    /// Locks keys for a pessimistic transaction, and waits for those that others have (`lock_waits.rs`).
+    /// Acquires pessimistic locks, waiting for keys that other transactions have locked (see
+    /// `lock_waits.rs`).
     pub(crate) async fn kv_pessimistic_lock(
         &self,
         request: PessimisticLockRequest,
@@ -489,7 +496,7 @@ impl KvService {
             }
         });
         if is_forced && response.errors.iter().any(|error| error.locked.is_some()) {
-            // Who asks for the lock in any case expects a result for the key, also if that is that it has waited in vain.
+            // A ForceLock client expects a per-key result even if the lock wait timed out.
             let kind = PessimisticLockKeyResultType::LockResultFailed;
             let failed = PessimisticLockKeyResult { r#type: kind.into(), ..Default::default() };
             response.results = vec![failed];
@@ -542,7 +549,7 @@ impl KvService {
         self.end_locks(&context, move |lock| meant.contains_key(&lock.start_ts), of).await
     }
 
-    /// Has a command end all locks of a region that `is_meant` wants, a page at a time. What is ended is not found again.
+    /// Runs `command` on all locks in the region that match `filter`, one batch at a time.
     async fn end_locks<C: Command, A: KeyAnswer>(
         &self,
         context: &RequestContext,
@@ -597,7 +604,7 @@ impl KvService {
         }
     }
 
-    /// Carries out a command and fills its answer into a response.
+    /// Executes a write command and calls `fill` to copy its result into the response.
     pub(crate) async fn run<C: Command, A: KeyAnswer>(
         &self,
         context: &RequestContext,
@@ -614,7 +621,7 @@ impl KvService {
     }
 }
 
-/// What came of a command, as a response.
+/// Converts the result of a command to a response.
 fn answered<T, A: KeyAnswer>(
     answer: Result<Result<T, KeyError>, storage::Error>,
     fill: impl FnOnce(T, &mut A),
@@ -630,7 +637,8 @@ fn answered<T, A: KeyAnswer>(
     }
 }
 
-/// A read that has to say when its values were committed does not take them from locks: these do not know it yet.
+/// Clears `committed_locks` for a read that must return commit timestamps. Such a read cannot take
+/// values from locks, because a lock does not record the commit timestamp.
 fn mind_committed_locks(context: &mut Option<Context>) {
     if let Some(context) = context {
         context.committed_locks.clear();
@@ -639,9 +647,10 @@ fn mind_committed_locks(context: &mut Option<Context>) {
 
 fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String> {
     let actions: Vec<_> = request.pessimistic_actions().collect();
-    // Clients in Rust cut a request into regions and leave all actions in each piece; TiKV takes the first ones as well.
+    // client-rust splits a request by region but leaves the full action list in each sub-request.
+    // Like TiKV, use the leading actions and ignore the rest.
     if !actions.is_empty() && actions.len() < request.mutations.len() {
-        return Err("pessimistic_actions: none, or one for each mutation".to_owned());
+        return Err("pessimistic_actions must be empty or have an entry for each mutation".to_owned());
     }
     let assertion_level = convert_txn::assertion_level(request.assertion_level());
     let mut mutations = Vec::with_capacity(request.mutations.len());
@@ -671,7 +680,7 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
     })
 }
 
-/// What became of a key that was to be locked in any case.
+/// Converts the result of locking a key in ForceLock mode to protobuf.
 fn forced(locked: LockedKey) -> PessimisticLockKeyResult {
     let kind = match locked.locked_with_conflict_ts {
         TimeStamp::ZERO => PessimisticLockKeyResultType::LockResultNormal,

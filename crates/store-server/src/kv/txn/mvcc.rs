@@ -1,4 +1,5 @@
-//! What is stored of keys, for people: MvccGetByKey, MvccGetByStartTs, PhysicalScanLock.
+//! Handlers for the RPCs that inspect stored MVCC data: MvccGetByKey, MvccGetByStartTs and
+//! PhysicalScanLock.
 
 use std::pin::pin;
 
@@ -14,11 +15,11 @@ use types::{Bytes, KeyRange, TimeStamp};
 use super::{convert_txn::lock_kind, found_locks};
 use crate::kv::{KvService, errors::Answer};
 
-/// Locks and records that are looked at before others get their turn.
+/// The number of locks and write records scanned before yielding to other requests.
 const LOOKED_AT_ONCE: usize = 4096;
 
 impl KvService {
-    /// Everything that is stored of a key.
+    /// Returns the lock, write records and values stored for a key.
     pub(crate) async fn mvcc_get_by_key(
         &self,
         request: MvccGetByKeyRequest,
@@ -31,7 +32,8 @@ impl KvService {
             is_inside.then(|| mvcc::records_of(snapshot, &key)).transpose()
         });
         match self.known(pin!(looked)).await {
-            // Who asks the wrong region hears where it is.
+            // The key is outside this region. Return the region error so that the client can
+            // reroute the request.
             Ok(None) => match self.storage().check_txn_range(&context, &one(&key)) {
                 Err(error) => MvccGetByKeyResponse::failed(&error),
                 Ok(()) => MvccGetByKeyResponse::default(),
@@ -43,8 +45,8 @@ impl KvService {
         }
     }
 
-    /// A key of the region that a transaction has locked, committed or rolled back, and everything that is stored of it. No
-    /// key and no information: there is none.
+    /// Finds a key in the region that the given transaction locked, committed or rolled back, and
+    /// returns all of the key's MVCC data. The response is empty if there is no such key.
     pub(crate) async fn mvcc_get_by_start_ts(
         &self,
         request: MvccGetByStartTsRequest,
@@ -74,7 +76,7 @@ impl KvService {
         }
     }
 
-    /// Locks of this store, whatever its regions are and whoever leads them.
+    /// Scans the locks in this store's engine, regardless of region boundaries and leadership.
     pub(crate) async fn physical_scan_lock(
         &self,
         request: PhysicalScanLockRequest,
@@ -96,7 +98,7 @@ impl KvService {
     }
 }
 
-/// A key as a range.
+/// Returns the range that contains only `key`.
 fn one(key: &Bytes) -> KeyRange {
     KeyRange { start: key.clone(), end: [&key[..], b"\0"].concat().into() }
 }
@@ -145,7 +147,7 @@ fn write_info((commit_ts, write): (TimeStamp, Write)) -> MvccWrite {
         commit_ts: commit_ts.0,
         short_value: write.short_value.unwrap_or_default(),
         has_overlapped_rollback: write.has_overlapped_rollback,
-        // Versions are removed on all replicas alike: nothing needs to be fenced.
+        // GC removes the same versions on all replicas, so no GC fence is needed.
         has_gc_fence: false,
         gc_fence: 0,
         last_change_ts,
@@ -153,8 +155,9 @@ fn write_info((commit_ts, write): (TimeStamp, Write)) -> MvccWrite {
     }
 }
 
-/// The timestamp and the number of versions up to there, as TiKV has them: a number alone says that there was no version.
-/// Ours is not counted; it is 1 when the timestamp is known.
+/// Converts `last` to TiKV's `last_change_ts` and `versions_to_last_change` fields. A zero
+/// timestamp with a non-zero count means that there is no earlier version. This store does not
+/// count versions, so it reports 1 whenever the last change is known.
 fn last_change(last: LastChange) -> (u64, u64) {
     match last {
         LastChange::Unknown => (0, 0),

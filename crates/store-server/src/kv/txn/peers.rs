@@ -1,6 +1,7 @@
 //! Transactional requests that a store sends on its own behalf, to itself or to other stores.
 //!
-//! They use TiKV's protocol and the store's own certificate, so stores of older versions answer them too.
+//! These requests use the TiKV protocol and the store's own certificate, so stores running older
+//! versions can serve them too.
 
 use std::{
     collections::BTreeMap,
@@ -32,34 +33,34 @@ use crate::{
     scheduler_client::SchedulerError,
 };
 
-/// How long another store may take to respond.
+/// The timeout for a request to another store.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a request is sent before the client is told to retry, and the pause between two attempts.
+/// The number of attempts before the client is told to retry, and the delay between attempts.
 const ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The page size of a lock search.
+/// The number of locks requested per page when searching a store.
 const LOCKS_PER_PAGE: u32 = 1024;
 
-/// Why the store could not do what a client's request needs.
+/// An error that occurred while verifying or executing a client's request.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// A region error or an error of this store.
+    /// A region error or a local storage error.
     Storage(Box<storage::Error>),
     /// An error about a key or a transaction.
     Key(Box<kvrpcpb::KeyError>),
 }
 
 impl Failure {
-    /// A temporary failure. Clients back off and retry.
+    /// Creates a retryable `ServerIsBusy` error. Clients back off and retry.
     pub(crate) fn busy(cause: impl std::fmt::Display) -> Failure {
         let reason = format!("cannot verify the state of a transaction: {cause}");
         let busy = RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER };
         storage::Error::from(busy).into()
     }
 
-    /// A final failure.
+    /// Creates a non-retryable abort error.
     pub(crate) fn abort(abort: String) -> Failure {
         Failure::Key(Box::new(kvrpcpb::KeyError { abort, ..Default::default() }))
     }
@@ -88,7 +89,7 @@ impl From<txn::KeyError> for Failure {
     }
 }
 
-/// The connections to other stores.
+/// A cache of gRPC channels to other stores.
 #[derive(Debug, Default)]
 pub(crate) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
 
@@ -100,7 +101,7 @@ impl Channels {
 
 type Remote<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
-/// A request that the leader of a region executes.
+/// A request that must be executed by a region's leader, which may be local or remote.
 pub(crate) trait LeaderRequest: Sized + Send {
     type Response: Answer + Send;
 
@@ -133,7 +134,7 @@ impl LeaderRequest for CheckSecondaryLocksRequest {
     }
 }
 
-/// Only the form that names its keys and one transaction.
+/// Local execution supports only requests that list their keys and resolve a single transaction.
 impl LeaderRequest for ResolveLockRequest {
     type Response = ResolveLockResponse;
 
@@ -150,8 +151,9 @@ impl LeaderRequest for ResolveLockRequest {
 }
 
 impl KvService {
-    /// Sends a request to the leader of the region that contains `keys[0]`. `keys` is sorted and not empty. `build` gets the
-    /// leading keys that are in this region. Returns the response and the number of these keys.
+    /// Sends a request to the leader of the region that contains `keys[0]`. `keys` must be sorted
+    /// and non-empty. `build` receives the leading keys that are in this region. Returns the
+    /// response and the number of keys that it covers.
     pub(crate) async fn ask_leader<Q: LeaderRequest>(
         &self,
         keys: &[Bytes],
@@ -173,7 +175,8 @@ impl KvService {
             match response {
                 Ok(response) => match response.region_error() {
                     None => return Ok((response, count.max(1))),
-                    // The region error's text may name a key that the client must not see.
+                    // Omit the region error's message, which may contain a key that the client must
+                    // not see.
                     Some(_) => cause = format!("store {store} returned a region error"),
                 },
                 Err(error) => cause = error,
@@ -182,10 +185,10 @@ impl KvService {
         Err(Failure::busy(cause))
     }
 
-    /// Searches all stores for a lock of the transaction `start_ts` that `is_wanted` accepts.
+    /// Searches all stores for a lock of the transaction `start_ts` that matches `is_wanted`.
     ///
-    /// Unreachable stores are skipped, because their regions have replicas on other stores. A lagging replica may report a lock
-    /// that has been resolved since.
+    /// Unreachable stores are skipped, because their regions have replicas on other stores. A
+    /// lagging replica may report a lock that has already been resolved.
     pub(crate) async fn find_lock(
         &self,
         start_ts: TimeStamp,
@@ -200,7 +203,7 @@ impl KvService {
             match found {
                 Ok(None) => {}
                 Ok(found) => return Ok(found),
-                Err(error) => tracing::debug!(error, "lock search skipped a store"),
+                Err(error) => tracing::debug!(error, "skipped store in lock search"),
             }
         }
         Ok(None)
@@ -214,7 +217,8 @@ impl KvService {
     ) -> Result<Option<LockInfo>, String> {
         let mut start_key = Bytes::new();
         loop {
-            // The request lists all locks of the store, whichever API version it names.
+            // PhysicalScanLock lists all of the store's locks, regardless of the API version in the
+            // context.
             let context = Some(self.context_for(b"x"));
             let request = PhysicalScanLockRequest {
                 context,
@@ -240,7 +244,8 @@ impl KvService {
         }
     }
 
-    /// Finds the region of a user key. Returns the request context, the region's range and the leader's store.
+    /// Finds the region that contains a user key. Returns the request context, the region's range
+    /// and the leader's store ID.
     async fn locate(&self, user_key: &[u8]) -> Result<(Context, KeyRange, StoreId), String> {
         let stored = key::encode(user_key);
         let local = self.storage().raft().views().at(&stored).filter(|view| view.leads());
@@ -254,7 +259,7 @@ impl KvService {
                 let found =
                     self.placement().region_of(stored).await.map_err(|error| error.message)?;
                 let leader = found.leader.filter(|leader| leader.store_id != 0);
-                found.region.zip(leader).ok_or("its region has no leader")?
+                found.region.zip(leader).ok_or("the key's region has no leader")?
             }
         };
         let store = StoreId(leader.store_id);
@@ -267,7 +272,7 @@ impl KvService {
         Ok((context, KeyRange { start: region.start_key, end: region.end_key }, store))
     }
 
-    /// A context with the cluster id and the API version that `user_key` needs.
+    /// Returns a request context with the cluster ID and the API version that `user_key` requires.
     fn context_for(&self, user_key: &[u8]) -> Context {
         let ident = self.storage().ident();
         let version = if ident.api == ApiMode::V2 && user_key.starts_with(b"x") {
@@ -294,7 +299,7 @@ impl KvService {
             Ok(Err(status)) => status.message().to_owned(),
             Err(_) => format!("no response within {RPC_TIMEOUT:?}"),
         };
-        // The store may have a new address.
+        // Drop the cached channel, because the store's address may have changed.
         self.channels().lock().remove(&store);
         Err(format!("store {store} is unreachable: {cause}"))
     }

@@ -1,7 +1,7 @@
-//! Determines the status of a transaction at its primary key, as a well-behaved client would.
+//! Determines a transaction's status from its primary key, as a well-behaved client would.
 //!
-//! These functions end a transaction only after its TTL has expired at the time `now`, which the caller must not take from a
-//! client on trust.
+//! These functions resolve a transaction only if its TTL has expired as of `now`. Callers must not
+//! use an unverified client timestamp for `now`.
 
 use proto::kvrpcpb::{
     Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op, ResolveLockRequest,
@@ -16,20 +16,23 @@ use crate::kv::KvService;
 pub(crate) enum Status {
     /// The transaction committed at this timestamp.
     Committed(TimeStamp),
-    /// The transaction is rolled back. The action says whether this check did that.
+    /// The transaction was rolled back. The action indicates whether this check rolled it back.
     RolledBack(Action),
-    /// The key holds the primary lock. The action says whether the reader may ignore the transaction's locks.
+    /// The key holds the primary lock. The action indicates whether the reader may ignore the
+    /// transaction's locks.
     Live { lock: Box<LockInfo>, action: Action },
     /// The key holds neither a lock nor a record of the transaction.
     Missing,
-    /// The key held an expired pessimistic primary lock, which this check removed. That leaves no record.
+    /// The key held an expired pessimistic primary lock, which this check removed without writing a
+    /// rollback record.
     Released,
-    /// The key holds a lock of the transaction that names another primary.
+    /// The key holds a lock of the transaction that points to a different primary.
     NotPrimary(Box<LockInfo>),
 }
 
 impl Status {
-    /// Whether the key has not been prewritten, so that the transaction is still undecided there.
+    /// Returns true if the key has not been prewritten, so it does not yet determine the
+    /// transaction's outcome.
     pub(crate) fn is_unwritten(&self) -> bool {
         match self {
             Status::Missing | Status::Released => true,
@@ -38,7 +41,8 @@ impl Status {
         }
     }
 
-    /// Whether `lock`, a pessimistic lock of the transaction, is no longer in use, given this status of its primary.
+    /// Returns true if this status of the primary shows that the pessimistic `lock` is no longer in
+    /// use.
     pub(crate) fn frees(&self, lock: &LockInfo, now: TimeStamp) -> bool {
         match self {
             Status::Live { .. } => false,
@@ -57,7 +61,8 @@ fn is_expired(lock: &LockInfo, now: TimeStamp) -> bool {
     TimeStamp(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl) < now.physical_ms()
 }
 
-/// A status request that writes no rollback record for a missing lock and leaves secondary locks alone.
+/// Builds a CheckTxnStatus request that writes no rollback record for a missing lock and does not
+/// modify secondary locks.
 fn cautious(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnStatusRequest {
     CheckTxnStatusRequest {
         primary_key: key.clone(),
@@ -70,7 +75,7 @@ fn cautious(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnStatusR
 }
 
 impl KvService {
-    /// Reads the status at `key` without ending the transaction.
+    /// Reads the transaction's status at `key` without resolving the transaction.
     pub(crate) async fn peek_status(
         &self,
         key: &Bytes,
@@ -79,8 +84,9 @@ impl KvService {
         self.ask_status(cautious(key, start_ts, TimeStamp::ZERO)).await
     }
 
-    /// Returns the status at `primary`, and first ends the transaction if its primary lock has expired. A live transaction is
-    /// pushed to commit after `reader_ts`, unless that is zero.
+    /// Returns the transaction's status at `primary`, first resolving the transaction if its
+    /// primary lock has expired. If `reader_ts` is non-zero, a live transaction's `min_commit_ts`
+    /// is pushed above it.
     pub(crate) async fn status_at(
         &self,
         primary: &Bytes,
@@ -100,8 +106,9 @@ impl KvService {
         }
     }
 
-    /// Like [`status_at`](Self::status_at), for the transaction that holds `lock`. If `lock` is an expired prewrite lock, that
-    /// proves that a missing primary is overdue, and the transaction is rolled back.
+    /// Like [`status_at`](Self::status_at), but for the transaction that holds `lock`. If the
+    /// primary has not been prewritten and `lock` is an expired prewrite lock, the transaction has
+    /// timed out and is rolled back.
     pub(crate) async fn status_of(
         &self,
         lock: &LockInfo,
@@ -121,7 +128,8 @@ impl KvService {
         .await
     }
 
-    /// Decides an expired async-commit transaction from its secondaries, and records the decision at its primary.
+    /// Determines the outcome of an expired async-commit transaction from its secondaries, and
+    /// records the outcome at its primary.
     async fn recover_async_commit(
         &self,
         primary: &LockInfo,
@@ -145,12 +153,13 @@ impl KvService {
                 return Err(Failure::Key(error));
             }
             if found.locks.len() < count {
-                // One key is already committed, or can no longer be prewritten.
+                // One of the keys is already committed, or can no longer be prewritten.
                 commit_version = found.commit_ts;
                 break;
             }
             if found.locks.iter().any(|lock| !lock.use_async_commit) {
-                // The transaction fell back to two-phase commit, so its primary alone decides.
+                // The transaction fell back to two-phase commit, so the primary alone determines
+                // its outcome.
                 return self
                     .ask_status(CheckTxnStatusRequest { force_sync_commit: true, ..status })
                     .await;

@@ -1,4 +1,4 @@
-//! Snapshots from store to store.
+//! Tests for snapshot transfer between stores.
 
 use std::num::NonZeroU64;
 
@@ -27,7 +27,7 @@ async fn pair() -> (Node, Node) {
     (Node::start(OWN, &directory).await, Node::start(OTHER, &directory).await)
 }
 
-/// Bytes that differ from place to place.
+/// Returns `len` bytes that vary with their offset, so that misplaced data is detected.
 fn content(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at ^ (at >> 8) ^ (at >> 16)) as u8).collect()
 }
@@ -50,7 +50,7 @@ fn end(bytes: &[u8]) -> SnapshotPart {
     SnapshotPart { part: Some(Part::End(end)) }
 }
 
-/// What `node` answers to these parts.
+/// Sends `parts` to `node` as one snapshot stream and returns the result.
 async fn say(node: &Node, parts: Vec<SnapshotPart>) -> Result<(), Status> {
     let answer = node.client().await.snapshot(tokio_stream::iter(parts)).await;
     answer.map(|_| ())
@@ -166,7 +166,7 @@ async fn a_sender_that_goes_away_in_the_middle_leaves_nothing() {
 #[tokio::test]
 async fn a_receiver_that_stops_in_the_middle_is_told_of_and_leaves_nothing() {
     let directory = Directory::default();
-    // So slow that it does not arrive while the test runs.
+    // Limit the rate so that the transfer cannot finish during the test.
     let options =
         Options { snapshot_bytes_per_second: NonZeroU64::new(1000), ..Options::default() };
     let own = Node::start_in(CLUSTER, OWN, &directory, options).await;
@@ -192,7 +192,7 @@ async fn a_snapshot_keeps_to_its_rate() {
     let began = Instant::now();
     own.send_snapshot(&made);
     other.told(|told| !told.messages.is_empty()).await;
-    // The third part begins no sooner than two parts' time after the first.
+    // At ten parts per second, the third part starts at least 200 ms after the first.
     assert!(std::time::Duration::from_millis(200) <= began.elapsed());
 }
 
@@ -215,7 +215,7 @@ async fn more_than_a_few_at_once_are_refused() {
     own.send_snapshot(&made);
     let told = own.told(|told| !told.snapshots.is_empty()).await;
     assert_eq!(told.snapshots, [told_of(&made, false)]);
-    // One ends, and there is room.
+    // Finishing one transfer frees a slot.
     let (parts, answer) = streams.remove(0);
     parts.send(data(0, b"0123456789")).await.unwrap();
     parts.send(end(b"0123456789")).await.unwrap();
@@ -258,7 +258,8 @@ async fn parts_that_do_not_make_the_whole_file_are_refused() {
     assert_eq!(other.told_now().messages.len(), 1);
 }
 
-/// A store stops when its own files make no sense, so that these must not become its files.
+/// A store stops when it finds an invalid snapshot file of its own, so it must reject such
+/// snapshots on arrival.
 #[tokio::test]
 async fn what_is_not_the_snapshot_of_its_message_is_refused() {
     let (_own, other) = pair().await;
@@ -269,8 +270,8 @@ async fn what_is_not_the_snapshot_of_its_message_is_refused() {
         assert_eq!(status.code(), Code::InvalidArgument);
     };
     fn snapshot(made: &mut Made) -> &mut raft::Snapshot {
-        let StoreBody::Raft { message, .. } = &mut made.message.body else { panic!("it is one") };
-        let MessageBody::Snapshot(snapshot) = &mut message.body else { panic!("it is one") };
+        let StoreBody::Raft { message, .. } = &mut made.message.body else { panic!("expected a Raft message") };
+        let MessageBody::Snapshot(snapshot) = &mut message.body else { panic!("expected a snapshot message") };
         snapshot
     }
     refused(|made| snapshot(made).data = Bytes::from_static(b"garbage")).await;

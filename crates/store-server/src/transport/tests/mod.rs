@@ -1,4 +1,4 @@
-//! Stores that talk over loopback.
+//! Transport tests with stores that communicate over loopback.
 
 mod files;
 pub(crate) mod messages;

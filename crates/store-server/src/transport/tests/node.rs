@@ -1,4 +1,5 @@
-//! Stores without regions: a transport, its service on a port of loopback, and an inbox that remembers.
+//! Test stores for the transport. Each has a transport, its gRPC service on a loopback port and a
+//! recording inbox, but no regions.
 
 use std::{
     collections::BTreeMap,
@@ -46,12 +47,12 @@ use crate::{
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
-/// Where snapshots lie, on each store's own disk.
+/// The snapshot directory on each store's simulated file system.
 const DIR: &str = "/store/snapshots";
-/// A test that waits longer than this hangs.
+/// The timeout after which a test is considered hung.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where stores are.
+/// A fake address resolver that replaces the scheduler.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Directory {
     addresses: Arc<Mutex<BTreeMap<StoreId, String>>>,
@@ -63,7 +64,7 @@ impl Directory {
         self.addresses.lock().unwrap().insert(store, address.into());
     }
 
-    /// How often somebody was looked for.
+    /// Returns the number of address lookups so far.
     pub(super) fn asked(&self) -> usize {
         self.asked.load(Ordering::Relaxed)
     }
@@ -73,12 +74,12 @@ impl Addresses for Directory {
     fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>> {
         self.asked.fetch_add(1, Ordering::Relaxed);
         let found = self.addresses.lock().unwrap().get(&store).cloned();
-        let unknown = || SchedulerError::new(Code::SchedulerUnreachable, "nobody knows");
+        let unknown = || SchedulerError::new(Code::SchedulerUnreachable, "no address registered for store");
         Box::pin(std::future::ready(found.ok_or_else(unknown)))
     }
 }
 
-/// What a store was told.
+/// The events that the transport delivered to a store's inbox.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Told {
     pub(super) messages: Vec<StoreMessage>,
@@ -86,7 +87,7 @@ pub(super) struct Told {
     pub(super) snapshots: Vec<(RegionId, PeerId, bool)>,
 }
 
-/// Remembers everything; takes messages as long as it has room.
+/// An inbox that records all events. It accepts messages until `capacity` is used up.
 #[derive(Debug)]
 pub(super) struct Memory {
     told: watch::Sender<Told>,
@@ -112,7 +113,7 @@ impl Inbox for Memory {
     }
 }
 
-/// A store.
+/// A test store.
 pub(super) struct Node {
     pub(super) store: StoreId,
     pub(super) transport: Arc<StoreTransport>,
@@ -125,7 +126,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// A store of [`CLUSTER`] that is found in `directory`.
+    /// Starts a store in [`CLUSTER`] and registers its address in `addresses`.
     pub(super) async fn start(store: StoreId, directory: &Directory) -> Node {
         Node::start_in(CLUSTER, store, directory, Options::default()).await
     }
@@ -154,19 +155,19 @@ impl Node {
         Node { store, transport, inbox, fs, snapshots, phase, address, served }
     }
 
-    /// Waits until what it was told is so.
+    /// Waits until the recorded events satisfy `condition`, and returns them.
     #[track_caller]
     pub(super) fn told(&self, so: impl FnMut(&Told) -> bool) -> impl Future<Output = Told> {
         let mut told = self.inbox.told.subscribe();
         let at = std::panic::Location::caller();
         async move {
             let waited = timeout(PATIENCE, told.wait_for(so)).await;
-            let is_so = waited.unwrap_or_else(|_| panic!("{at}: it is not so"));
-            is_so.expect("the inbox is there").clone()
+            let is_so = waited.unwrap_or_else(|_| panic!("{at}: timed out waiting for inbox events"));
+            is_so.expect("the inbox should still exist").clone()
         }
     }
 
-    /// What it was told so far.
+    /// Returns the events recorded so far.
     pub(super) fn told_now(&self) -> Told {
         self.inbox.told.borrow().clone()
     }
@@ -175,7 +176,8 @@ impl Node {
         self.transport.counters().get(counter)
     }
 
-    /// Sends what `message` makes again and again, as Raft does, until `done`.
+    /// Repeatedly sends the result of `message`, like Raft's retransmissions, until `done`
+    /// completes.
     pub(super) async fn send_until<T>(
         &self,
         message: impl Fn() -> StoreMessage,
@@ -191,12 +193,12 @@ impl Node {
         }
     }
 
-    /// A client of this store's service that says what it likes.
+    /// Returns a raw gRPC client for this store's service, which can send arbitrary data.
     pub(super) async fn client(&self) -> StoreTransportClient<Channel> {
         StoreTransportClient::new(connect::dial(&self.address, &Security::default()).await.unwrap())
     }
 
-    /// What [`OWN`] says to this store first.
+    /// Returns a valid hello from [`OWN`] to this store.
     pub(super) fn hello(&self) -> StreamHello {
         StreamHello {
             version: *wire::VERSIONS.end(),
@@ -207,7 +209,7 @@ impl Node {
         }
     }
 
-    /// Makes the file of a snapshot of `region` for `to`.
+    /// Writes a snapshot file for `region` with the given content, addressed to the store `to`.
     pub(super) fn make(&self, region: u64, to: StoreId, bytes: &[u8]) -> Made {
         let made = describe(region, to, bytes.len() as u64);
         let Descriptor { region, applied, .. } = &made.descriptor;
@@ -223,18 +225,18 @@ impl Node {
         self.transport.send_snapshot(message, made.descriptor.clone(), file);
     }
 
-    /// The file of a snapshot that has arrived.
+    /// Returns the content of a received snapshot file, if it exists.
     pub(super) fn received(&self, made: &Made) -> Option<Vec<u8>> {
         let Descriptor { region, applied, .. } = &made.descriptor;
         self.fs.read(&self.snapshots.received(region.id, *applied)).unwrap()
     }
 
-    /// Its files of snapshots.
+    /// Lists the files in the snapshot directory.
     pub(super) fn files(&self) -> Vec<PathBuf> {
         self.fs.list(Path::new(DIR)).unwrap()
     }
 
-    /// Waits until something is so of which nobody is told.
+    /// Polls until `condition` holds. Used for state changes that produce no inbox event.
     #[track_caller]
     pub(super) fn until(&self, mut so: impl FnMut(&Node) -> bool) -> impl Future<Output = ()> {
         let at = std::panic::Location::caller();
@@ -246,18 +248,18 @@ impl Node {
                 }
             };
             if timeout(PATIENCE, wait).await.is_err() {
-                panic!("{at}: it is not so");
+                panic!("{at}: timed out waiting for condition");
             }
         }
     }
 
-    /// Ends as a process does that drains.
+    /// Shuts the store down gracefully.
     pub(super) async fn drain(self) {
         self.phase.send_replace(Phase::Draining);
-        timeout(PATIENCE, self.served).await.expect("streams hold up the end").unwrap();
+        timeout(PATIENCE, self.served).await.expect("open streams should not block shutdown").unwrap();
     }
 
-    /// Ends as a process does that is killed.
+    /// Stops the store abruptly, as if its process was killed.
     pub(super) async fn kill(self) {
         self.transport.stop();
         self.served.abort();
@@ -265,14 +267,15 @@ impl Node {
     }
 }
 
-/// A snapshot: its message, and what it says of the file.
+/// A snapshot's Raft message and its descriptor.
 #[derive(Clone)]
 pub(super) struct Made {
     pub(super) message: StoreMessage,
     pub(super) descriptor: Descriptor,
 }
 
-/// A snapshot of `bytes` bytes of `region` for the peer on `to`.
+/// Builds the message and descriptor for a snapshot of `region` that has `bytes` bytes and is
+/// addressed to the peer on `to`.
 pub(super) fn describe(region: u64, to: StoreId, bytes: u64) -> Made {
     let applied = ApplyState { index: 9, term: 1 };
     let peers = vec![peer(region, OWN), peer(region, to)];
@@ -283,7 +286,7 @@ pub(super) fn describe(region: u64, to: StoreId, bytes: u64) -> Made {
     Made { message, descriptor }
 }
 
-/// The numbers of [`numbered`](super::messages::numbered) messages.
+/// Extracts the tags from [`numbered`](super::messages::numbered) messages.
 pub(super) fn numbers(messages: &[StoreMessage]) -> Vec<u64> {
     let number = |message: &StoreMessage| match &message.body {
         StoreBody::Raft { message, .. } => match message.body {

@@ -1,4 +1,4 @@
-//! Messages from store to store, and streams that are refused.
+//! Tests for message delivery between stores, and for the rejection of invalid streams.
 
 use bytes::Bytes;
 use proto::internal::{MessageBatch, StreamHello};
@@ -28,7 +28,7 @@ fn batch(hello: Option<StreamHello>, messages: &[StoreMessage]) -> MessageBatch 
     MessageBatch { hello, crc32c: crc32c::crc32c(&payload), payload }
 }
 
-/// What `node` answers to a stream of these batches.
+/// Sends `batches` to `node` as one stream and returns the result.
 async fn say(node: &Node, batches: Vec<MessageBatch>) -> Result<(), Status> {
     let answer = node.client().await.messages(tokio_stream::iter(batches)).await;
     answer.map(|_| ())
@@ -85,7 +85,8 @@ async fn a_store_that_restarts_elsewhere_is_found_and_its_peers_were_told_of() {
     own.send_until(|| heartbeat(1, OTHER), other.told(|told| !told.messages.is_empty())).await;
 }
 
-/// With its own patience alone a store would dial 30 times a minute, and this test would run out of its own.
+/// With backoff alone, a store would reconnect about 30 times per minute and this test would time
+/// out.
 #[tokio::test]
 async fn a_store_that_is_heard_of_is_dialled_at_once() {
     let directory = Directory::default();
@@ -103,7 +104,7 @@ async fn the_address_is_asked_for_only_if_dialling_fails() {
     let (own, other, directory) = pair().await;
     own.transport.send(vec![heartbeat(1, OTHER)]);
     other.told(|told| !told.messages.is_empty()).await;
-    // It ends the stream because of this, and is where it was.
+    // The receiver closes the stream because of this message, but keeps its address.
     let mut wrong = heartbeat(2, OTHER);
     wrong.from.store_id = StoreId(9);
     own.transport.send(vec![wrong]);
@@ -127,7 +128,7 @@ async fn nobody_is_told_of_lost_answers() {
 async fn a_store_that_takes_nothing_makes_the_queue_full_and_its_peers_are_told_of() {
     let directory = Directory::default();
     let own = Node::start(OWN, &directory).await;
-    // It accepts connections, and reads nothing.
+    // This listener accepts connections but never reads from them.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     directory.set(OTHER, silent.local_addr().unwrap().to_string());
     let data = Bytes::from(vec![0; 1 << 20]);
@@ -135,7 +136,7 @@ async fn a_store_that_takes_nothing_makes_the_queue_full_and_its_peers_are_told_
         own.transport.send(vec![append(region, OTHER, data.clone())]);
     }
     let dropped = own.count(Counter::DroppedFull);
-    assert!((40 - 32..).contains(&dropped), "32 MiB fit: {dropped} were dropped");
+    assert!((40 - 32..).contains(&dropped), "at most 32 MiB should fit in the queue, but only {dropped} messages were dropped");
     let told = own.told(|told| dropped as usize <= told.unreachable.len()).await;
     let last = append(39, OTHER, data);
     assert!(told.unreachable.contains(&(last.region_id, last.to.id)));
@@ -179,19 +180,19 @@ async fn a_stream_that_begins_wrongly_is_refused_with_a_reason() {
         let mut hello = other.hello();
         spoil(&mut hello);
         let sent = vec![batch(Some(hello), &[heartbeat(1, OTHER)])];
-        let status = say(&other, sent).await.expect_err("it is refused");
+        let status = say(&other, sent).await.expect_err("the stream should be rejected");
         assert_eq!((status.code(), status.message()), (code, reason));
     };
     let code = Code::FailedPrecondition;
-    refused(|hello| hello.cluster_id = 8, code, "this is a store of cluster 7, not of 8").await;
-    refused(|hello| hello.to_store = 3, code, "this is store 2, not 3").await;
+    refused(|hello| hello.cluster_id = 8, code, "this store belongs to cluster 7, but the stream is for cluster 8").await;
+    refused(|hello| hello.to_store = 3, code, "this is store 2, but the stream is for store 3").await;
     refused(
         |hello| hello.version = 9,
         code,
-        "versions 2 to 3 of the transport are known here, not 9",
+        "unsupported transport version 9: this store supports versions 2 to 3",
     )
     .await;
-    let copied = "there is another store 2: was a data directory copied?";
+    let copied = "sender has an invalid or duplicate store ID 2: was a data directory copied?";
     refused(|hello| hello.from_store = 2, code, copied).await;
     let status = say(&other, vec![batch(None, &[heartbeat(1, OTHER)])]).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);

@@ -1,4 +1,4 @@
-//! Round trips of all variants, and what is refused.
+//! Tests that every message variant round-trips and that invalid messages are rejected.
 
 use proptest::{collection::vec, option, prelude::*};
 use proto::internal::raft_message;
@@ -60,7 +60,8 @@ fn snapshot() -> impl Strategy<Value = Snapshot> {
     })
 }
 
-/// Every variant. A new one does not compile in `to_wire`; it belongs here too ([`every_variant_is_drawn`]).
+/// Generates every Raft message variant. A new variant must be added both to `to_wire` and here
+/// (see [`strategy_covers_every_variant`]).
 fn raft_body() -> impl Strategy<Value = MessageBody> {
     let numbers = || (any::<u64>(), any::<u64>(), any::<u64>(), any::<u64>());
     let hint = (any::<u64>(), any::<u64>()).prop_map(|(index, term)| RejectHint { index, term });
@@ -167,7 +168,7 @@ fn payload(messages: &[StoreMessage]) -> Bytes {
 
 proptest! {
     #[test]
-    fn messages_come_out_as_they_went_in(sent in vec(any_message(), 0..8)) {
+    fn messages_round_trip(sent in vec(any_message(), 0..8)) {
         prop_assert_eq!(messages(payload(&sent)).unwrap(), sent.clone());
         for one in sent {
             let alone = Bytes::from(to_wire(one.clone()).encode_to_vec());
@@ -176,18 +177,18 @@ proptest! {
     }
 
     #[test]
-    fn the_weight_is_at_least_what_a_message_takes(message in any_message()) {
+    fn weight_bounds_encoded_size(message in any_message()) {
         prop_assert!(payload(std::slice::from_ref(&message)).len() <= weight(&message));
     }
 
     #[test]
-    fn garbage_is_an_error_and_no_panic(bytes in vec(any::<u8>(), 0..200)) {
+    fn decoding_garbage_does_not_panic(bytes in vec(any::<u8>(), 0..200)) {
         let _ = messages(Bytes::from(bytes.clone()));
         let _ = message(Bytes::from(bytes));
     }
 
     #[test]
-    fn damage_is_an_error_or_another_message_and_no_panic(
+    fn corruption_fails_checksum_and_does_not_panic(
         sent in vec(any_message(), 1..4),
         at in any::<prop::sample::Index>(),
         flip in 1..=255u8,
@@ -211,13 +212,14 @@ fn every_variant_is_drawn() {
     assert_eq!(drawn.len(), 14);
 }
 
-/// Whether the data of the first message's entry lie in the payload after `sent` has been received.
+/// Encodes and decodes `sent`, and returns true if the first message's entry data is still a slice
+/// of the payload.
 fn stays_in_payload(sent: &[StoreMessage]) -> bool {
     let payload = payload(sent);
     let received = messages(payload.clone()).unwrap();
     assert_eq!(received, sent);
-    let StoreBody::Raft { message, .. } = &received[0].body else { panic!("it is a Raft message") };
-    let MessageBody::Append { entries, .. } = &message.body else { panic!("it is an append") };
+    let StoreBody::Raft { message, .. } = &received[0].body else { panic!("expected a Raft message") };
+    let MessageBody::Append { entries, .. } = &message.body else { panic!("expected an append") };
     payload.as_ptr_range().contains(&entries[0].data.as_ptr())
 }
 
@@ -228,7 +230,7 @@ fn entries_stay_in_their_payload_if_they_are_most_of_it() {
     let beats = |count| (0..count).map(|region| heartbeat(region, StoreId(2)));
     assert!(stays_in_payload(std::slice::from_ref(&large)));
     assert!(stays_in_payload(&vec![small.clone(); 100]));
-    assert!(!stays_in_payload(std::slice::from_ref(&small)), "the buffer is larger than it");
+    assert!(!stays_in_payload(std::slice::from_ref(&small)), "a small entry should not keep the read buffer alive");
     let many: Vec<StoreMessage> = [large].into_iter().chain(beats(1000)).collect();
     assert!(!stays_in_payload(&many));
     let many: Vec<StoreMessage> = [small].into_iter().chain(beats(1000)).collect();
@@ -258,9 +260,9 @@ fn what_no_store_says_is_refused() {
         message
     };
     assert!(from_wire(good()).is_ok());
-    assert_refused(wire::StoreMessage::default(), "body of a message");
-    assert_refused(with(|message| message.from_role = 4), "role of a peer");
-    assert_refused(with(|message| message.to_role = -1), "role of a peer");
+    assert_refused(wire::StoreMessage::default(), "message body");
+    assert_refused(with(|message| message.from_role = 4), "peer role");
+    assert_refused(with(|message| message.to_role = -1), "peer role");
     assert_refused(
         with(|message| message.body = Some(store_message::Body::Gone(wire::Gone::default()))),
         "region",
@@ -291,5 +293,5 @@ fn what_no_store_says_is_refused() {
     if let Some(store_message::Body::Gone(gone)) = &mut region.body {
         gone.region.as_mut().unwrap().peers[0].role = -1;
     }
-    assert_refused(region, "role of a peer");
+    assert_refused(region, "peer role");
 }
