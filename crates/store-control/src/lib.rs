@@ -1,5 +1,5 @@
-//! A store's side of the scheduler protocol, without a network, a clock or randomness. The store's server and the simulator both
-//! drive this code.
+//! A store's side of the scheduler protocol, as pure logic with no network, clock or randomness.
+//! Both the store server and the simulator drive this code.
 #![forbid(unsafe_code)]
 
 pub mod operator;

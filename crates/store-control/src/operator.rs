@@ -1,4 +1,4 @@
-//! Translates the scheduler's operator steps into requests to the raftstore.
+//! Translates the scheduler's operator steps into raftstore requests.
 
 use std::collections::BTreeSet;
 
@@ -6,17 +6,21 @@ use raftstore::{SplitChild, store::RequestKind};
 use scheduler::{Instruction, PeerChange, PeerChangeKind, SplitIds};
 use types::{Bytes, Peer, PeerRole, Region, limits::SPLIT_REGIONS_MAX};
 
-/// What the leader of a region does for an operator step.
+/// The action that a region's leader takes to execute an operator step.
 #[derive(Debug)]
 pub enum Action {
-    /// Submit this request with the step's epoch.
+    /// Submit this request to the raftstore, using the region epoch from the operator step.
     Submit(RequestKind),
-    /// Split at these keys. The step names no peers, so the driver fetches the region from the scheduler and drops the step if
-    /// the epoch differs. It then calls [`split_keys`], asks for ids, and submits the [`split_children`].
+    /// Split the region at these keys.
+    ///
+    /// The operator step does not list the region's peers, so the driver fetches the region from
+    /// the scheduler and drops the step if the epoch differs. It then calls [`split_keys`], asks
+    /// the scheduler to allocate IDs, and submits a split with the result of [`split_children`].
     SplitAt(Vec<Bytes>),
 }
 
-/// The action for an operator step. Leaving a joint state needs none, because the raftstore does that by itself.
+/// Returns the action for an operator step, or `None` for a step that leaves a joint configuration.
+/// The raftstore leaves joint configurations automatically.
 pub fn action(instruction: Instruction) -> Option<Action> {
     Some(Action::Submit(match instruction {
         Instruction::ChangePeer(change) => {
@@ -27,20 +31,21 @@ pub fn action(instruction: Instruction) -> Option<Action> {
             RequestKind::ChangeMembers { changes: changes.iter().map(member_change).collect() }
         }
         Instruction::TransferLeader { to } => RequestKind::TransferLeader { to: to.id },
-        // The raftstore finds the middle key and then asks for ids.
+        // The raftstore finds the region's middle key and then requests IDs for the new region.
         Instruction::Split { keys } if keys.is_empty() => RequestKind::SplitHalf,
         Instruction::Split { keys } => return Some(Action::SplitAt(keys)),
     }))
 }
 
-/// The keys that can split `region`, sorted and distinct. Returns at most [`SPLIT_REGIONS_MAX`].
+/// Returns the keys that are valid split points for `region`, sorted and deduplicated. Returns at
+/// most [`SPLIT_REGIONS_MAX`] keys.
 pub fn split_keys(region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
     let is_inside = |key: &Bytes| region.range.start < key && region.range.contains(key);
     let keys: BTreeSet<Bytes> = keys.into_iter().filter(is_inside).collect();
     keys.into_iter().take(SPLIT_REGIONS_MAX as usize).collect()
 }
 
-/// Pairs each split key with the ids that the scheduler allocated for its new region.
+/// Pairs each split key with the IDs that the scheduler allocated for its new region.
 pub fn split_children(keys: Vec<Bytes>, ids: Vec<SplitIds>) -> Vec<SplitChild> {
     let child = |(start, ids): (Bytes, SplitIds)| SplitChild {
         start,
@@ -75,7 +80,7 @@ mod tests {
         let remove = change(PeerChangeKind::Remove, 4, learner);
         let changes = |instruction| match action(instruction) {
             Some(Action::Submit(RequestKind::ChangeMembers { changes })) => changes,
-            other => panic!("{other:?}"),
+            other => panic!("expected a conf change request, got {other:?}"),
         };
         assert_eq!(changes(Instruction::ChangePeer(promote)), [(Some(voter), peer(2, voter))]);
         assert_eq!(changes(Instruction::ChangePeer(remove)), [(None, peer(4, learner))]);

@@ -1,5 +1,6 @@
-//! The registration state of a store: the cluster's feature level, and the incarnations of the store's data
-//! ([`types::standing`]).
+//! A store's registration state: the cluster's feature level and the incarnations of the store's
+//! data. The scheduler uses incarnations to detect a store that starts from a stale copy of its
+//! data (see [`types::standing`]).
 
 use std::time::Duration;
 
@@ -7,57 +8,61 @@ use engine::Engine;
 use storage::{Error, identity};
 use types::{ClusterLevel, FeatureLevel, Incarnation, Standing, limits};
 
-/// What a store tells the scheduler when it registers or renews its registration.
+/// The state that a store reports to the scheduler when it registers or renews its registration.
 #[derive(Clone, Debug)]
 pub struct Registration {
     level: ClusterLevel,
-    /// `None` while the cluster's feature level has no incarnations.
+    /// The persisted state, or `None` while the cluster's feature level does not support
+    /// incarnations.
     standing: Option<Standing>,
-    /// When a renewal last confirmed a new incarnation.
+    /// The time at which a renewal last confirmed a new incarnation.
     renewed_at: Duration,
 }
 
 impl Registration {
-    /// Reads the state from `engine`. `level` is the feature level that the scheduler reports.
+    /// Loads the registration state from `engine`. `level` is the feature level reported by the
+    /// scheduler.
     ///
     /// # Errors
-    /// The engine cannot be read.
+    /// Returns an error if reading from the engine fails.
     pub fn load(engine: &dyn Engine, level: FeatureLevel) -> Result<Registration, Error> {
         let standing = identity::load_standing(engine)?;
         let level = standing.as_ref().map_or(level, |standing| level.max(standing.level));
         Ok(Registration { level: ClusterLevel::new(level), standing, renewed_at: Duration::ZERO })
     }
 
-    /// The highest feature level that the store has seen.
+    /// Returns the highest feature level that the store has seen.
     pub fn level(&self) -> &ClusterLevel {
         &self.level
     }
 
-    /// The state to send to the scheduler.
+    /// Returns the persisted state to send to the scheduler.
     pub fn standing(&self) -> Option<&Standing> {
         self.standing.as_ref()
     }
 
-    /// The newest incarnation, confirmed or not.
+    /// Returns the newest incarnation, whether or not the scheduler has confirmed it.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.standing()?.newest()
     }
 
-    /// Whether an incarnation awaits confirmation. The store resends it instead of beginning another.
+    /// Returns true if an incarnation awaits confirmation. The store resends a pending incarnation
+    /// instead of starting a new one.
     pub fn is_pending(&self) -> bool {
         self.standing().is_some_and(|standing| !standing.proposed.is_empty())
     }
 
-    /// Whether a renewal at `now` should begin a new incarnation.
+    /// Returns true if a renewal at `now` should start a new incarnation.
     pub fn is_due(&self, now: Duration) -> bool {
         self.standing.is_none()
             || (!self.is_pending() && self.renewed_at + limits::INCARNATION_INTERVAL <= now)
     }
 
-    /// Durably begins an incarnation with the random `number`, if the feature level has incarnations.
+    /// Starts and persists a new incarnation with the given random `number`. Does nothing if the
+    /// feature level does not support incarnations.
     ///
     /// # Errors
-    /// The engine cannot be written. The state is then unchanged.
+    /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn begin_incarnation(&mut self, engine: &dyn Engine, number: u64) -> Result<(), Error> {
         let level = self.level.get();
         if Standing::SINCE <= level {
@@ -69,7 +74,8 @@ impl Registration {
         Ok(())
     }
 
-    /// Records that the scheduler accepted the store and reported `level`. Returns whether that level is new.
+    /// Records that the scheduler accepted the registration and reported `level`. Returns true if
+    /// this raised the store's feature level.
     pub fn on_registered(&mut self, level: FeatureLevel) -> bool {
         if let Some(standing) = &mut self.standing {
             standing.confirm();
@@ -77,7 +83,8 @@ impl Registration {
         self.level.raise(level)
     }
 
-    /// Like [`Registration::on_registered`], for a renewal that was sent at `now`.
+    /// Records that the scheduler accepted a renewal sent at `now`. Otherwise behaves like
+    /// [`Registration::on_registered`].
     pub fn on_renewed(&mut self, level: FeatureLevel, now: Duration) -> bool {
         if self.is_pending() {
             self.renewed_at = now;
