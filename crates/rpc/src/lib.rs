@@ -1,7 +1,8 @@
-//! The RPC layer that the servers of stores and schedulers share.
+//! The RPC layer shared by the store and scheduler servers.
 //!
-//! A request arrives through [`net`], is authorized by [`auth`] with the role that [`methods`] declares, and gets its memory
-//! from [`admission`]. Handlers use [`convert`] to translate protobuf messages.
+//! A request is accepted by [`net`]. [`auth`] then checks that the caller has the role that
+//! [`methods`] declares for the RPC, and [`admission`] reserves memory for it. Handlers use
+//! [`convert`] to translate protobuf messages.
 #![forbid(unsafe_code)]
 
 pub mod admission;
@@ -14,5 +15,5 @@ pub mod net;
 pub mod process;
 pub mod timer;
 
-/// The version that this server reports to TiKV clients: the one whose interfaces it has.
+/// The TiKV version that this server is API-compatible with and reports to clients.
 pub const TIKV_VERSION: &str = "8.5.0";

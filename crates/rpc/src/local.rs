@@ -19,15 +19,15 @@ type HeartbeatHandler = dyn Fn(BoxStream<pdpb::RegionHeartbeatRequest>) -> BoxSt
     + Send
     + Sync;
 
-/// The scheduler member of this process.
+/// A handle to the scheduler member that runs in this process.
 pub struct LocalScheduler {
-    /// The member's cluster.
+    /// The ID of the cluster that the member belongs to.
     pub cluster_id: ClusterId,
-    /// The header for requests to the member.
+    /// The request header to use when calling the member.
     pub header: Option<pdpb::RequestHeader>,
-    /// The member's state, which says whether it is the leader.
+    /// A handle to the member's state, used to check whether it is the leader.
     pub scheduler: SchedulerHandle,
-    /// The TLS setup for dialing other nodes.
+    /// The TLS configuration for connecting to other nodes.
     pub security: Security,
     /// The `pdpb.PD` service.
     pub pd: Box<dyn DynPd>,
@@ -35,9 +35,9 @@ pub struct LocalScheduler {
     pub internal: Box<dyn DynPlacement>,
     /// Serves a stream of region heartbeats.
     pub heartbeats: Box<HeartbeatHandler>,
-    /// Returns the addresses of the members.
+    /// Returns the addresses of all scheduler members.
     pub addresses: Box<dyn Fn() -> Vec<String> + Send + Sync>,
-    /// The client that stores use while another member is the leader.
+    /// The gRPC client that stores fall back to while a remote member is the leader.
     pub others: OnceLock<Arc<client::scheduler::Scheduler>>,
 }
 
@@ -47,7 +47,7 @@ impl fmt::Debug for LocalScheduler {
     }
 }
 
-/// Declares a dyn-compatible trait with some unary methods of a generated service trait.
+/// Declares a dyn-compatible trait for a subset of the unary methods of a generated service trait.
 macro_rules! dyn_service {
     ($name:ident for $service:ident in $package:ident; $($call:ident($request:ident) -> $response:ident,)*) => {
         #[doc = concat!("The methods of [`", stringify!($service), "`] that a store calls.")]

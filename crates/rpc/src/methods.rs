@@ -1,8 +1,10 @@
-//! The table of RPCs. Requests are authorized with it, and the table in SECURITY.md is generated from it.
+//! The table of RPCs and the role that each requires. It drives authorization, and the table in
+//! SECURITY.md is generated from it.
 //!
-//! A reader that encounters the lock of a finished transaction must resolve it, so the role `read` may resolve locks. The store
-//! verifies what such a caller claims (`kv/txn/guard.rs`). An unlisted gRPC method needs the role `peer`, and an unlisted HTTP
-//! method needs `admin`.
+//! A reader that encounters the lock of a finished transaction must resolve it, so the `read` role
+//! may resolve locks. The store verifies the transaction status that such a caller claims
+//! (`kv/txn/guard.rs`). An unlisted gRPC method requires the `peer` role, and an unlisted HTTP
+//! method requires `admin`.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -10,7 +12,8 @@ use proto::tikvpb::batch_commands_request::request::Cmd as Command;
 
 use crate::auth::Role::{self, Admin, Peer, Read, Write};
 
-/// Over HTTP the method says what is wanted, whatever the path.
+/// The pseudo service name for HTTP requests. The required role depends only on the HTTP method,
+/// not on the path.
 pub(crate) const HTTP: &str = "HTTP";
 
 /// Passes the key-value RPCs of `tikvpb.Tikv` to the macro `$callback`. A row has the form
@@ -76,14 +79,16 @@ macro_rules! declare {
             pub const ALL: &[KvMethod] = &[$(KvMethod::$method,)*];
         }
 
-        /// The role and the wire name of each key-value RPC.
+        /// The service, required role and wire name of each key-value RPC.
         const KV_METHODS: &[(&str, Role, &str)] = &[$(("tikvpb.Tikv", $role, [$($wire,)? stringify!($method)][0]),)*];
 
-        /// The role that a command of BatchCommands needs, or `None` if the command does nothing.
+        /// Returns the role that a BatchCommands command requires, or `None` if it requires no
+        /// role.
         pub(crate) fn needed_by_command(command: &Command) -> Option<Role> {
             match command {
                 $($(Command::$command(_) => Some($role),)?)*
-                // These are rejected in their own responses, so that the rest of the batch still runs.
+                // These unsupported commands are rejected individually, so the rest of the batch
+                // still runs.
                 Command::BufferBatchGet(_) | Command::BroadcastTxnStatus(_) => Some(Read),
                 Command::Flush(_) | Command::Import(_) => Some(Write),
                 Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => Some(Admin),
@@ -95,7 +100,7 @@ macro_rules! declare {
 
 kv_methods!(declare);
 
-/// All other RPCs: a service, a role, and the methods that need the role.
+/// All other RPCs, as tuples of a service, a role and the methods that require that role.
 const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tikvpb.Tikv", Read, "BatchCommands GetStoreSafeTS GetHealthFeedback"),
     ("tikvpb.Tikv", Admin, "KvGC"),
@@ -149,10 +154,10 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     (HTTP, Admin, "POST PUT DELETE"),
 ];
 
-/// Services that are another one under a second name.
+/// Service aliases, as pairs of the alias and the service that it refers to.
 const ALIASES: &[(&str, &str)] = &[("schedulerpb.Scheduler", "pdpb.PD")];
 
-/// All methods, by service and name, with the role that each needs.
+/// Returns every method as a (service, name) pair, along with its required role.
 fn methods() -> impl Iterator<Item = ((&'static str, &'static str), Role)> {
     KV_METHODS.iter().chain(OTHER_METHODS).flat_map(|(service, role, methods)| {
         let names =
@@ -163,7 +168,7 @@ fn methods() -> impl Iterator<Item = ((&'static str, &'static str), Role)> {
     })
 }
 
-/// The role that a method needs. `None`: it is none that is known here.
+/// Returns the role that a method requires, or `None` if the method is unknown.
 pub(crate) fn needed(service: &str, method: &str) -> Option<Role> {
     static ALL: LazyLock<HashMap<(&str, &str), Role>> = LazyLock::new(|| methods().collect());
     let all: &HashMap<(&str, &str), Role> = &ALL;
@@ -176,7 +181,7 @@ mod tests {
 
     use super::*;
 
-    /// The methods of a source of the protocol.
+    /// Returns the RPCs declared in the source of a `.proto` file.
     fn methods_in(source: &str) -> Vec<String> {
         let (mut package, mut service, mut found) = ("", "", Vec::new());
         for line in source.lines().map(str::trim) {
@@ -202,25 +207,25 @@ mod tests {
                 served.extend(methods_in(&fs::read_to_string(file.unwrap().path()).unwrap()));
             }
         }
-        assert!(served.len() > 100, "the sources are read");
-        // Of etcd's, the load generator asks for one more.
+        assert!(served.len() > 100, "expected over 100 RPCs in the proto files");
+        // etcd's `Maintenance/Status` is compiled in for the load generator, but is not served.
         let is_served = |path: &String| {
             !unused.contains(&format!("\"{path}\"")) && path != "etcdserverpb.Maintenance/Status"
         };
         served.retain(is_served);
         let path = |((service, method), _)| format!("{service}/{method}");
         let known: BTreeSet<String> = methods().map(path).collect();
-        assert_eq!(known.len(), methods().count(), "each has one role");
+        assert_eq!(known.len(), methods().count(), "a method is listed more than once");
         let missing: Vec<&String> = served.difference(&known).collect();
-        assert!(missing.is_empty(), "methods.rs lacks {missing:?}");
+        assert!(missing.is_empty(), "methods missing from methods.rs: {missing:?}");
         let others = ALIASES.iter().map(|(alias, _)| *alias).chain([HTTP]);
         let others = BTreeSet::from_iter(others);
         let is_own = |path: &&String| !others.contains(path.split('/').next().unwrap());
         let gone: Vec<&String> = known.difference(&served).filter(is_own).collect();
-        assert!(gone.is_empty(), "nobody serves {gone:?}");
+        assert!(gone.is_empty(), "methods listed but not served: {gone:?}");
     }
 
-    /// The rows of the manual's table.
+    /// Renders the rows of the role table in SECURITY.md.
     fn rows() -> String {
         let mut groups: Vec<((&str, Role), Vec<&str>)> = Vec::new();
         for &(service, role, methods) in KV_METHODS.iter().chain(OTHER_METHODS) {
@@ -241,14 +246,14 @@ mod tests {
         let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/SECURITY.md");
         let text = fs::read_to_string(&manual).unwrap();
         let (begin, end) = ("| service | role | methods |\n|---|---|---|\n", "\n\n");
-        let at = text.find(begin).expect("the manual has the table") + begin.len();
-        let length = text[at..].find(end).expect("something follows") + 1;
+        let at = text.find(begin).expect("SECURITY.md should contain the role table") + begin.len();
+        let length = text[at..].find(end).expect("a blank line should follow the role table") + 1;
         if std::env::var_os("UPDATE_DOCS").is_some() {
             fs::write(&manual, format!("{}{}{}", &text[..at], rows(), &text[at + length..]))
                 .unwrap();
             return;
         }
-        let wanted = "run this test with UPDATE_DOCS=1, and read the diff";
+        let wanted = "role table is out of date: rerun this test with UPDATE_DOCS=1 and review the diff";
         assert_eq!(&text[at..at + length], rows(), "{wanted}");
     }
 }

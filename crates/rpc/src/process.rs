@@ -1,4 +1,4 @@
-//! The state that the schedulers and stores of one process share.
+//! Process-wide state shared by all scheduler members and stores in a process.
 
 use std::sync::Arc;
 
@@ -18,24 +18,27 @@ use crate::{
     },
 };
 
-/// What the parts of a process share: time, files, how it speaks with others, phases, and a way to say that it is over.
+/// The resources shared by all components of a process: the clock, the file system, security
+/// settings, memory quotas and shutdown signals.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// The clock.
+    /// The process clock.
     pub clock: Arc<dyn Clock>,
-    /// The file system.
+    /// The file system that holds the data directories.
     pub fs: Arc<dyn Fs>,
-    /// The certificates and roles.
+    /// The TLS certificates and authorization rules.
     pub access: Access,
     /// Whether the process is running, draining or stopped.
     pub phase: watch::Sender<Phase>,
-    /// The first fatal failure, if any.
+    /// The first fatal error, if one has occurred.
     pub stopped: watch::Sender<Option<StopCause>>,
-    /// The pool for connections with large requests.
+    /// The thread pool for connections that carry large requests.
     pub aside: Aside,
-    /// Memory of answers. Several stores of a process share it: each alone could not answer what one store of its size can.
+    /// The memory quota for responses. All stores in the process share it, because a per-store
+    /// share could be too small for responses that a single store with the same total memory can
+    /// serve.
     pub answers: MemoryQuota,
-    /// Whether `storage.api` is required or only a default.
+    /// Whether the `storage.api` value was set explicitly or is only a default.
     pub api_source: ApiModeSource,
 }
 
@@ -54,17 +57,17 @@ impl Process {
         }
     }
 
-    /// The phase, to wait for.
+    /// Subscribes to changes of the process phase.
     pub fn phase(&self) -> watch::Receiver<Phase> {
         self.phase.subscribe()
     }
 
-    /// What its ports do with those who come.
+    /// Returns an acceptor for connections to this process's ports.
     pub fn acceptor(&self) -> Acceptor {
         Acceptor::new(self.access.clone(), self.phase(), self.aside.clone())
     }
 
-    /// Says that a part has failed for good. The first cause stays.
+    /// Reports a fatal error, which stops the process. Only the first cause is recorded.
     pub fn stop(&self, cause: StopCause) {
         self.stopped.send_if_modified(|stopped| {
             let first = stopped.is_none();
@@ -74,14 +77,14 @@ impl Process {
     }
 }
 
-/// Runs something that blocks where it holds up nobody.
+/// Runs a blocking startup step on Tokio's blocking thread pool.
 pub async fn blocking<T: Send + 'static, E: Into<StartError> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, StartError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result.map_err(Into::into),
         Err(error) => {
-            Err(StartError::new(Code::Bug, format!("a start-up step did not end: {error}")))
+            Err(StartError::new(Code::Bug, format!("startup task panicked or was cancelled: {error}")))
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Timers of what a process does now and then.
+//! Timers for periodic background tasks.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// A timer whose first tick is one interval away. After a tick that came late the next one is a whole interval away.
+/// Returns a timer that first ticks after one interval. If a tick is late, the next one follows a
+/// full interval after it.
 pub fn ticks(interval: Duration) -> Interval {
     let interval = interval.max(Duration::from_millis(1));
     let mut ticks = interval_at(Instant::now() + interval, interval);

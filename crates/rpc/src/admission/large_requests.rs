@@ -1,9 +1,10 @@
-//! Threads of their own for connections with large requests.
+//! A dedicated thread pool for connections that carry large requests.
 //!
-//! All requests of a connection run in its task, and the tasks of all connections on a few threads: to read a message of some
-//! mebibytes, decide what it changes or write out an answer of that size takes as long as a thousand gets. So the task of a
-//! connection that is about to do that ([`runtime::aside::turn`]) goes on here, with all that belongs to it, and comes back once
-//! its requests have been small for a while.
+//! All requests on a connection run in that connection's task, and all connection tasks share a few
+//! threads. Decoding, processing or encoding a message of several MiB takes as long as a thousand
+//! gets, and would stall the other connections on the thread. A task that is about to do such work
+//! calls [`runtime::aside::turn`], which migrates the whole connection to this pool. The connection
+//! migrates back once it has had no large requests for a while.
 
 use std::{
     fmt,
@@ -20,12 +21,12 @@ use tokio::{
     time::Instant,
 };
 
-/// A connection comes back that had nothing large for so long.
+/// A connection returns to the main runtime after this long without a large request.
 const CALM: Duration = Duration::from_secs(1);
 
 type Connection = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The threads, which are started when they are needed first. Clones are the same.
+/// The thread pool for large requests. Its threads start on first use. Clones share the pool.
 #[derive(Clone)]
 pub struct Aside(Arc<Threads>);
 
@@ -38,12 +39,12 @@ struct Threads {
 enum State {
     NotNeeded,
     Running(Runtime),
-    /// They have stopped, or the machine gives none: every connection stays where it is.
+    /// The pool was stopped or failed to start. Connections stay on the main runtime.
     Gone,
 }
 
 impl Aside {
-    /// So many threads.
+    /// Creates a pool with `count` threads.
     pub fn new(count: usize) -> Aside {
         Aside::calm_after(CALM, count)
     }
@@ -52,23 +53,24 @@ impl Aside {
         Aside(Arc::new(Threads { count, calm, state: Mutex::new(State::NotNeeded) }))
     }
 
-    /// Serves a connection until it ends: on the threads of the caller, or here while it has something large.
+    /// Serves a connection until it closes. The connection runs on the caller's runtime, except
+    /// while it handles large requests.
     pub async fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let mut connection: Connection = Box::pin(connection);
         while let Some(busy) = Stay::at(Pool::Front, connection, self.0.calm).await {
             let Some(threads) = self.0.threads() else { return busy.await };
-            // Dropped with this future, it ends the connection.
+            // The `JoinSet` aborts the connection if this future is dropped.
             let mut there = JoinSet::new();
             there.spawn_on(Stay::at(Pool::Aside, busy, self.0.calm), &threads);
             match there.join_next().await {
                 Some(Ok(Some(calm))) => connection = calm,
-                // It has ended; if with a panic, that has said so.
+                // The connection closed or panicked. The panic hook has already reported a panic.
                 _ => return,
             }
         }
     }
 
-    /// Ends what runs here. Blocks.
+    /// Stops the pool and drops its connections. Blocks until the threads have exited.
     pub fn stop(&self) {
         let before = std::mem::replace(&mut *self.0.state(), State::Gone);
         drop(before);
@@ -92,7 +94,7 @@ impl Threads {
                 .build();
             *state = threads.map_or_else(
                 |error| {
-                    tracing::warn!(%error, "no threads for large requests: they hold up others");
+                    tracing::warn!(%error, "failed to start large-request thread pool, large requests may delay other requests");
                     State::Gone
                 },
                 State::Running,
@@ -105,13 +107,13 @@ impl Threads {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics between two changes that belong together.
+        // Poisoning is harmless, because no panic can leave the state partially updated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Threads {
-    /// Waits for nobody: this may be one of the threads.
+    /// Shuts down without joining the threads, since this may run on one of them.
     fn drop(&mut self) {
         let before = std::mem::replace(&mut *self.state(), State::Gone);
         if let State::Running(threads) = before {
@@ -122,16 +124,17 @@ impl Drop for Threads {
 
 impl fmt::Debug for Aside {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Aside").field("threads", &self.0.count).finish_non_exhaustive()
+        f.debug_struct("LargeRequestPool").field("threads", &self.0.count).finish_non_exhaustive()
     }
 }
 
-/// A connection as long as it belongs where it is. Gives it back when it is to go on elsewhere, and nothing if it has ended.
+/// A future that polls a connection for as long as it belongs on the current pool. Resolves to the
+/// connection when it should migrate, or to `None` when it has closed.
 struct Stay {
     place: Pool,
     connection: Option<Connection>,
     calm: Duration,
-    /// When there was something large.
+    /// When the connection last handled a large request.
     busy_at: Instant,
 }
 
@@ -160,7 +163,7 @@ impl Future for Stay {
             }
             _ => this.calm <= this.busy_at.elapsed(),
         };
-        // Whoever polls it next is woken from then on.
+        // The next poll, on the other pool, registers a new waker.
         if goes { Poll::Ready(this.connection.take()) } else { Poll::Pending }
     }
 }

@@ -1,4 +1,4 @@
-//! What the commands of BatchCommands need: each that of the method that it stands for.
+//! Authorization for BatchCommands streams. Each command requires the same role as its unary RPC.
 
 use proto::tikvpb::BatchCommandsRequest;
 use tonic::Status;
@@ -6,10 +6,11 @@ use tonic::Status;
 use super::{Limits, key_scope::command_is_in};
 use crate::{methods::needed_by_command, net::acceptor::Caller};
 
-/// What the client of one stream may do.
+/// Authorizes the batches of one BatchCommands stream.
 pub struct StreamRights {
     caller: Caller,
-    /// The client's limits when the stream began. If they change, the client has to begin another stream.
+    /// The client's limits when the stream was opened. If they change, the client must open a new
+    /// stream.
     limits: Option<Limits>,
 }
 
@@ -19,18 +20,18 @@ impl StreamRights {
         StreamRights { limits: Limits::of(&caller), caller }
     }
 
-    /// The client's limits. `None` means that it may write every key.
+    /// Returns the client's limits, or `None` if it may write every key.
     pub fn limits(&self) -> Option<&Limits> {
         self.limits.as_ref()
     }
 
-    /// Refuses a batch unless all of its commands are allowed.
+    /// Rejects a batch unless all of its commands are allowed.
     pub fn check(&self, batch: &BatchCommandsRequest) -> Result<(), Status> {
         let commands = || batch.requests.iter().filter_map(|request| request.cmd.as_ref());
         let role = commands().filter_map(needed_by_command).max();
         role.map_or(Ok(()), |role| self.caller.check(role))?;
         if Limits::of(&self.caller) != self.limits {
-            return Err(Status::unavailable("the rights of this certificate have changed"));
+            return Err(Status::unavailable("the permissions of the client certificate have changed: reopen the stream"));
         }
         match self.limits().and_then(Limits::space) {
             Some(space) if !commands().all(|command| command_is_in(command, space)) => {

@@ -1,7 +1,8 @@
-//! Keys below a prefix, and which requests are about them alone.
+//! Key scopes, which limit a caller to the keys under a prefix.
 //!
-//! Each request of TiKV's protocol says of itself whether it is: there is no default that a new one could slip through. A request that
-//! names only a transaction is let in, and finds only locks below the prefix (`store-server/kv/txn/mod.rs`).
+//! Every TiKV request type implements [`InScope`] explicitly. There is no default implementation,
+//! so a new request type cannot skip the check. A request that names only a transaction is
+//! admitted, but only sees locks under the prefix (`store-server/kv/txn/mod.rs`).
 
 use std::fmt;
 
@@ -10,27 +11,28 @@ use proto::{
 };
 use types::{ApiMode, Bytes, KeyMode, key, limits::KEY_BYTES_MAX};
 
-/// Follows the first byte of a primary alias.
+/// The marker that follows the first byte of a primary alias.
 const ALIAS_MARKER: &[u8] = b"primary-of:";
 
-/// What a caller with a prefix has named as a transaction's primary key.
+/// The classification of a primary key sent by a caller that is limited to a prefix.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Primary {
-    /// A key below the prefix.
+    /// A key under the caller's prefix.
     Inside,
-    /// The alias for the primary of the lock on this key, which is below the prefix.
+    /// An alias for the primary of the lock on the given key. The given key is under the prefix.
     Of(Bytes),
-    /// An alias that had no room for the locked key.
+    /// An alias that omits the locked key, because that key was too long to fit.
     Unnamed,
-    /// Any other key.
+    /// A key outside the prefix that is not a valid alias.
     Outside,
 }
 
-/// The keys below a prefix.
+/// The set of keys under a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Space {
     prefix: Bytes,
-    /// Bytes of a key before what people call it: in API mode v2 a kind and a keyspace.
+    /// The number of leading key bytes to skip before matching the prefix. In API v2 these hold the
+    /// mode byte and the keyspace ID.
     skipped: usize,
 }
 
@@ -40,14 +42,15 @@ impl Space {
         Space { prefix, skipped }
     }
 
-    /// Whether a key is one of them.
+    /// Returns whether `key` is in the scope.
     pub fn has(&self, key: &[u8]) -> bool {
-        // In API v2 the SQL keys (`m…`, `t…`) belong to no keyspace, and so to no prefix.
+        // In API v2, SQL keys (`m…`, `t…`) belong to no keyspace and are never in a scope.
         let is_in_keyspace = self.skipped == 0 || matches!(key.first(), Some(b'r' | b'x'));
         is_in_keyspace && key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
     }
 
-    /// The same for a key in the form that region bounds have. `mode` is the key mode of an API v1 cluster.
+    /// Returns whether a key is in the scope, given in the encoding used for region boundaries.
+    /// `mode` is the key mode of an API v1 cluster.
     pub fn has_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
         let has_encoded = || key::decode_exact(stored).is_some_and(|key| self.has(&key));
         match mode {
@@ -58,10 +61,12 @@ impl Space {
         }
     }
 
-    /// The name that the caller sees for the primary of the lock on `key`, if that primary is outside the prefix.
+    /// Returns the alias that replaces the primary of the lock on `key` when that primary is
+    /// outside the prefix.
     ///
-    /// The alias is itself outside the prefix. It therefore collides with none of the caller's keys, and a store of an older
-    /// version rejects it instead of taking it for a missing primary.
+    /// The alias is itself outside the prefix, so it cannot collide with any of the caller's keys.
+    /// For the same reason, a store running an older version rejects the alias instead of treating
+    /// it as a missing primary.
     pub(super) fn primary_alias(&self, key: &[u8]) -> Bytes {
         let (keyspace, name) = key.split_at(self.skipped.min(key.len()));
         let fits = key.len() + 1 + ALIAS_MARKER.len() <= KEY_BYTES_MAX;
@@ -93,12 +98,12 @@ impl Space {
         if self.prefix.starts_with(&[0xff]) { 0xfe } else { 0xff }
     }
 
-    /// Whether all of `keys` are below the prefix.
+    /// Returns whether all of `keys` are in the scope.
     pub fn has_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         keys.into_iter().all(|key| self.has(key))
     }
 
-    /// Whether all keys from `low` up to but without `high` are.
+    /// Returns whether the entire range `[low, high)` is in the scope.
     fn has_range(&self, low: &[u8], high: &[u8]) -> bool {
         let halves = (low.split_at_checked(self.skipped), high.split_at_checked(self.skipped));
         let (Some((keyspace, _)), Some((same, high))) = halves else { return false };
@@ -106,7 +111,7 @@ impl Space {
         self.has(low) && keyspace == same && (high.starts_with(&self.prefix) || ends_with_them)
     }
 
-    /// The same for a scan, whose bounds are swapped if it goes backwards.
+    /// Returns whether a scan's range is in the scope. A reverse scan has its bounds swapped.
     fn has_scan(&self, start: &[u8], end: &[u8], reverse: bool) -> bool {
         let (low, high) = if reverse { (end, start) } else { (start, end) };
         self.has_range(low, high)
@@ -119,13 +124,13 @@ impl Space {
 
 impl fmt::Display for Space {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "keys that begin with {}", key::display(&self.prefix))
+        write!(f, "keys with prefix {}", key::display(&self.prefix))
     }
 }
 
-/// A request that says which keys it is about.
+/// A request that can be checked against a key scope.
 pub trait InSpace {
-    /// Whether it is about keys of `space` alone.
+    /// Returns whether the request only accesses keys in `scope`.
     fn is_in(&self, space: &Space) -> bool;
 }
 
@@ -167,7 +172,8 @@ requests! {
     kvrpcpb::BatchRollbackRequest: |r, space| space.has_all(&r.keys);
     kvrpcpb::ScanLockRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
     kvrpcpb::ResolveLockRequest: |r, space| space.has_all(&r.keys);
-    // The store checks that the transaction has a lock below the prefix (`store-server/kv/txn/guard.rs`).
+    // The store checks that the transaction has a lock under the prefix
+    // (`store-server/kv/txn/guard.rs`).
     kvrpcpb::CheckTxnStatusRequest: |_r, _space| true;
     kvrpcpb::TxnHeartBeatRequest: |r, space| space.has(&r.primary_lock);
     kvrpcpb::CheckSecondaryLocksRequest: |r, space| space.has_all(&r.keys);
@@ -187,11 +193,12 @@ requests! {
     kvrpcpb::MvccGetByKeyRequest: |r, space| space.has(&r.key);
     internal::RawExportRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
     internal::WrittenRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
-    // These answer with keys that nobody has named.
+    // These can return keys that the request does not name.
     kvrpcpb::MvccGetByStartTsRequest: |_r, _space| false;
     kvrpcpb::PhysicalScanLockRequest: |_r, _space| false;
     coprocessor::Request: |r, space| {
-        // What else has keys belongs to databases, whose tables lie below no prefix of people.
+        // Only SQL databases use these other key fields, and their tables are never under a user
+        // prefix.
         let has_others = !r.tasks.is_empty() || !r.versioned_ranges.is_empty() || !r.table_shard_infos.is_empty();
         !has_others && r.ranges.iter().all(|range| space.has_range(&range.start, &range.end))
     };
@@ -199,13 +206,13 @@ requests! {
 
 macro_rules! commands {
     ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
-        /// Whether a command of BatchCommands touches only keys of `space`.
+        /// Returns whether a BatchCommands command only accesses keys in the scope.
         pub(crate) fn command_is_in(command: &Command, space: &Space) -> bool {
             match command {
                 $($(Command::$command(request) => request.is_in(space),)?)*
                 Command::Flush(request) => request.is_in(space),
                 Command::BufferBatchGet(request) => request.is_in(space),
-                // These have no keys.
+                // These commands carry no keys.
                 Command::Empty(_) | Command::GetHealthFeedback(_) | Command::BroadcastTxnStatus(_) => true,
                 Command::Import(_) | Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => false,
             }
@@ -239,7 +246,7 @@ mod tests {
             assert_eq!(space.has_range(low.as_bytes(), high.as_bytes()), is_in, "[{low}, {high})");
         }
         assert!(space.has(b"a/") && space.has(b"a/b") && !space.has(b"a") && !space.has(b"b/a/"));
-        // Behind the last prefix there is no key that could end a range, and so no range may be without an end.
+        // The prefix 0xff has no end key, but an unbounded range is still rejected.
         let last = Space::new(Bytes::from_static(&[0xff]), ApiMode::V1);
         assert!(last.has_range(&[0xff], &[0xff, 1]) && !last.has_range(&[0xff], &[]));
     }
@@ -249,7 +256,7 @@ mod tests {
         let space = space("a/", ApiMode::V2);
         assert!(space.has(b"x\0\0\x01a/b") && !space.has(b"a/b") && !space.has(b"x\0\0"));
         assert!(space.has_range(b"x\0\0\x01a/", b"x\0\0\x01a0"));
-        assert!(!space.has_range(b"x\0\0\x01a/", b"x\0\0\x02a0"), "all of keyspace 1 behind a/");
+        assert!(!space.has_range(b"x\0\0\x01a/", b"x\0\0\x02a0"), "the range covers all keys after a/ in keyspace 1");
     }
 
     #[test]

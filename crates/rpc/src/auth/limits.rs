@@ -6,7 +6,7 @@ use types::Code;
 use super::{Redact, Role, Space};
 use crate::net::acceptor::Caller;
 
-/// A caller that may only read, is limited to a prefix, or both.
+/// The restrictions on a caller that is read-only, limited to a key prefix, or both.
 #[derive(Clone, Debug)]
 pub struct Limits {
     caller: Caller,
@@ -15,23 +15,23 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The caller's current limits. `None` means that it may write every key.
+    /// Returns the caller's current limits, or `None` if it may write every key.
     pub fn of(caller: &Caller) -> Option<Limits> {
         let (space, may_write) = (caller.space(), caller.has_role(Role::Write));
         (space.is_some() || !may_write).then(|| Limits { caller: caller.clone(), space, may_write })
     }
 
-    /// The limits of the caller that sent `request`.
+    /// Returns the limits of the caller that sent `request`.
     pub fn of_request<Q>(request: &Request<Q>) -> Option<Limits> {
         Limits::of(request.extensions().get::<Caller>()?)
     }
 
-    /// The caller's prefix, if it has one.
+    /// Returns the caller's key scope, if it has one.
     pub fn space(&self) -> Option<&Space> {
         self.space.as_ref()
     }
 
-    /// The caller's prefix, if it has one and may write below it.
+    /// Returns the caller's key scope, if it has one and may write to it.
     pub fn writable_space(&self) -> Option<&Space> {
         self.space.as_ref().filter(|_| self.may_write)
     }
@@ -43,15 +43,15 @@ impl Limits {
         }
     }
 
-    /// Logs that the caller may not do `what`, and returns the error text.
+    /// Logs that the caller may not perform `action`, and returns the error message.
     pub fn reject(&self, what: &str) -> String {
         let name = self.caller.name().unwrap_or_default();
         let right = match &self.space {
-            Some(space) if self.may_write => format!("may write only {space}"),
+            Some(space) if self.may_write => format!("may only write {space}"),
             Some(space) => format!("may only read {space}"),
-            None => "has the role read".to_owned(),
+            None => "is read-only".to_owned(),
         };
-        let why = format!("{name} {right}, and cannot {what} [{}]", Code::RoleMissing);
+        let why = format!("permission denied: {name} {right} and cannot {what} [{}]", Code::RoleMissing);
         self.caller.refuse(why).message().to_owned()
     }
 }

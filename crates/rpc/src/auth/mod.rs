@@ -1,8 +1,9 @@
-//! Who may do what: names of certificates have roles, and each request needs one (`methods.rs`).
+//! Role-based authorization. Each certificate common name has a role, and each request requires one
+//! (`methods.rs`).
 //!
-//! Without a file of roles every certificate of the authority may do everything, as in TiKV. With one, a name that is not in it
-//! may do nothing. The file is read anew when it changes, and counts from then on for open connections too: what somebody has
-//! lost, he has lost at once.
+//! Without a roles file, every certificate signed by the CA has full access, as in TiKV. With a
+//! roles file, a name that is not listed has no access. The file is reloaded when it changes. The
+//! new roles also apply to open connections, so a revocation takes effect immediately.
 
 mod batch;
 mod key_scope;
@@ -25,16 +26,16 @@ pub use key_scope::{Primary, Space};
 pub use limits::Limits;
 pub use redact::Redact;
 
-/// What a certificate may be for. Each role has the rights of those before it.
+/// The role of a certificate. Each role includes the permissions of the roles listed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Reads data, and what the scheduler knows.
+    /// May read data and scheduler metadata.
     Read,
-    /// Writes data.
+    /// May write data.
     Write,
-    /// Looks after the cluster.
+    /// May administer the cluster.
     Admin,
-    /// Is a node of it.
+    /// May call the internal RPCs that cluster nodes use.
     Peer,
 }
 
@@ -51,12 +52,13 @@ impl Role {
     }
 }
 
-/// What a name may do: `write`, or with a prefix of keys `write orders/`.
+/// The access granted to a name: a role and an optional key prefix, such as `write` or
+/// `write orders/`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 struct Right {
     role: Role,
-    /// Empty: all keys.
+    /// The key prefix that the grant is limited to. An empty prefix allows all keys.
     prefix: Bytes,
 }
 
@@ -65,25 +67,25 @@ impl TryFrom<String> for Right {
 
     fn try_from(text: String) -> Result<Right, String> {
         let (name, prefix) = match text.split_once(' ') {
-            // It would mean all keys to one reader, and a slip to another.
-            Some((_, "")) => return Err(format!("\"{text}\" ends where a prefix should begin")),
+            // An empty prefix is ambiguous: it could mean all keys, or be a typo.
+            Some((_, "")) => return Err(format!("invalid role \"{text}\": the key prefix after the space is empty")),
             Some((name, prefix)) => (name, prefix),
             None => (&*text, ""),
         };
         let role = Role::ALL.into_iter().find(|role| role.name() == name);
         let role = role.ok_or_else(|| {
-            format!("\"{name}\" is no role: there are read, write, admin and peer")
+            format!("unknown role \"{name}\": expected read, write, admin or peer")
         })?;
         let prefix = Bytes::from(typed::bytes::key(prefix)?);
         if prefix.is_empty() || role <= Role::Write {
             Ok(Right { role, prefix })
         } else {
-            Err(format!("the role {name} is for all keys, and takes no prefix"))
+            Err(format!("role {name} applies to all keys and cannot have a key prefix"))
         }
     }
 }
 
-/// The rights of names.
+/// Checks certificate common names against the roles file.
 #[derive(Debug)]
 pub struct Rights {
     names: Watched<BTreeMap<String, Right>>,
@@ -91,10 +93,11 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Those in `file`, in a cluster of this mode.
+    /// Loads the roles from `file` for a cluster with API mode `api`.
     ///
     /// # Errors
-    /// It can't be read, or has something else.
+    ///
+    /// Returns `InvalidSetting` if the file cannot be read or parsed.
     pub(crate) fn open(file: &Path, api: ApiMode) -> Result<Rights, StartError> {
         let path = file.to_owned();
         let load = move || {
@@ -116,31 +119,32 @@ impl Rights {
         *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// The keys that a name may touch. `None`: all.
+    /// Returns the key scope that `name` is limited to, or `None` if it has no key prefix.
     pub(crate) fn space(&self, name: &str) -> Option<Space> {
         let prefix = self.names.current().get(name)?.prefix.clone();
         (!prefix.is_empty()).then(|| Space::new(prefix, self.api()))
     }
 
-    /// Whether `name` has `role` or a higher one.
+    /// Returns whether `name` has `role` or a higher one.
     pub(crate) fn has_role(&self, name: Option<&str>, role: Role) -> bool {
         let names = self.names.current();
         name.and_then(|name| names.get(name)).is_some_and(|right| role <= right.role)
     }
 
-    /// Lets a name do what needs `role`.
+    /// Checks that `name` has `role` or a higher one.
     ///
     /// # Errors
-    /// It may not; says why, for whoever asks.
+    ///
+    /// Returns a message for the client if the name is missing or lacks the role.
     pub(crate) fn check(&self, name: Option<&str>, role: Role) -> Result<(), String> {
         let code = Code::RoleMissing;
         let Some(name) = name else {
-            return Err(format!("this certificate has no common name, and so no role [{code}]"));
+            return Err(format!("permission denied: the client certificate has no common name, so it has no role [{code}]"));
         };
         match self.names.current().get(name) {
             Some(right) if role <= right.role => Ok(()),
             right => Err(format!(
-                "this needs the role {}, and {name} has {} [{code}]",
+                "permission denied: role {} is required, but {name} has {} [{code}]",
                 role.name(),
                 right.map_or("none", |right| right.role.name())
             )),
@@ -148,7 +152,8 @@ impl Rights {
     }
 }
 
-/// The role that a request needs, by its path. What is no method of gRPC is HTTP.
+/// Returns the role that a request requires. The path is first looked up as a gRPC method. An
+/// unknown gRPC method requires `peer`, and any other request is classified by its HTTP method.
 pub(crate) fn needed_by_request(method: &Method, path: &str, is_grpc: bool) -> Role {
     let named = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     match named.and_then(|(service, method)| methods::needed(service, method)) {
@@ -174,14 +179,14 @@ mod tests {
         assert_eq!(may("nobody"), [false; 4]);
         assert_eq!(
             roles.check(Some("app"), Role::Admin).unwrap_err(),
-            "this needs the role admin, and app has write [TK2013]"
+            "permission denied: role admin is required, but app has write [TK2013]"
         );
         assert!(roles.check(None, Role::Read).is_err());
 
         for (wrong, why) in [
-            ("cook", "\"cook\" is no role: there are read, write, admin and peer"),
-            ("read ", "\"read \" ends where a prefix should begin"),
-            ("admin a/", "the role admin is for all keys, and takes no prefix"),
+            ("cook", "unknown role \"cook\": expected read, write, admin or peer"),
+            ("read ", "invalid role \"read \": the key prefix after the space is empty"),
+            ("admin a/", "role admin applies to all keys and cannot have a key prefix"),
         ] {
             std::fs::write(&file, format!("app = \"{wrong}\"\n")).unwrap();
             let error = Rights::open(&file, ApiMode::V1).unwrap_err();

@@ -8,9 +8,9 @@ use types::Bytes;
 
 use super::Space;
 
-/// A response, or a part of one, that may name keys which the request did not.
+/// A response, or part of one, that may contain keys which the request did not name.
 pub trait Redact {
-    /// Removes the keys outside `space`.
+    /// Removes the keys outside `scope`.
     fn redact(&mut self, space: &Space);
 }
 
@@ -36,12 +36,12 @@ impl<T: Redact> Redact for Box<T> {
 
 impl Redact for kvrpcpb::LockInfo {
     fn redact(&mut self, space: &Space) {
-        // A status response repeats the name in its request, which may be an alias already.
+        // A status response echoes the key from its request, which may already be an alias.
         if !space.has(&self.primary_lock) && self.primary_lock != self.key {
             self.primary_lock = space.primary_alias(&self.key);
         }
         if !space.has_all(&self.secondaries) {
-            // A client would derive the wrong outcome from a partial list.
+            // A client would infer the wrong transaction status from a partial list of secondaries.
             (self.use_async_commit, self.secondaries) = (false, Vec::new());
         }
     }
@@ -99,10 +99,10 @@ redact_fields! {
     kvrpcpb::PessimisticRollbackResponse { errors }
     kvrpcpb::MvccGetByKeyResponse { info }
     coprocessor::Response { locked }
-    // A caller with a prefix cannot send the requests for these two.
+    // A caller that is limited to a prefix cannot send the requests for these two responses.
     kvrpcpb::MvccGetByStartTsResponse {}
     kvrpcpb::PhysicalScanLockResponse {}
-    // These contain no locks.
+    // These responses contain no locks.
     kvrpcpb::DeleteRangeResponse {}
     kvrpcpb::SplitRegionResponse {}
     kvrpcpb::UnsafeDestroyRangeResponse {}

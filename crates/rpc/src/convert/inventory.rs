@@ -1,14 +1,16 @@
-//! Inventories on the wire.
+//! Converts store inventories to and from protobuf. An inventory is streamed as a head followed by
+//! chunks of replicas.
 
 use proto::internal;
 use types::{ApiMode, ClusterId, Holds, Inventory, LogPoint, PeerId, Replica, StoreId};
 
 use crate::convert;
 
-/// Replicas of one part. Each has two keys of a few kilobytes at most.
+/// The number of replicas per stream message. Each replica has two keys of at most a few KiB.
 const REPLICAS_PER_PART: usize = 256;
 
-/// An inventory in parts, and what the store says of itself.
+/// Splits an inventory into stream messages. The first message carries the head, which includes the
+/// `store` metadata.
 pub fn to_parts(
     inventory: &Inventory,
     store: proto::metapb::Store,
@@ -27,7 +29,8 @@ pub fn to_parts(
     std::iter::once(first).chain(parts).collect()
 }
 
-/// The inventory that begins with `head`, without replicas; `None` if it is one from the future.
+/// Decodes the head of an inventory, with an empty replica list. Returns `None` if the API mode is
+/// unknown or the store metadata is missing.
 pub fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
     let api_mode: ApiMode = convert::api_mode(head.api_mode)?;
     Some(Inventory {
@@ -55,7 +58,8 @@ fn replica_to_proto(replica: &Replica) -> internal::Replica {
     }
 }
 
-/// A replica from the wire. Data of an unknown kind are none that anybody should build on.
+/// Decodes a replica. An unknown data state is treated as partial data, so that recovery does not
+/// rely on it.
 pub fn replica(replica: internal::Replica) -> Replica {
     let point = |point: Option<internal::LogPoint>| {
         let internal::LogPoint { term, index } = point.unwrap_or_default();

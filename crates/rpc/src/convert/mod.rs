@@ -1,5 +1,6 @@
-//! Protobuf to the inside's types and back: what only servers need; the rest is the client's. Nothing below this crate
-//! sees a protobuf message.
+//! Conversions between protobuf messages and internal types. This module has the conversions that
+//! only servers need, and re-exports the shared ones from the `client` crate. The crates below this
+//! one never see protobuf messages.
 
 pub mod inventory;
 pub mod raft_message;
@@ -17,7 +18,8 @@ pub use client::wire::{
     peer_to_proto, region, region_to_proto,
 };
 
-/// The context of a request. A missing one is a context that names nothing; the store refuses it.
+/// Decodes a request context. A missing context yields the default, which names no region and is
+/// rejected by the store.
 pub fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
     let Some(context) = context else { return RequestContext::default() };
     RequestContext {
@@ -26,7 +28,8 @@ pub fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
         epoch: context.region_epoch.as_ref().map(epoch),
         peer_id: PeerId(context.peer.as_ref().map_or(0, |peer| peer.id)),
         store_id: StoreId(context.peer.as_ref().map_or(0, |peer| peer.store_id)),
-        // An unknown number is a client from the future, whose keys have a prefix.
+        // Treat an unknown version as V2: it comes from a newer client, whose keys have a keyspace
+        // prefix.
         api_version: match kvrpcpb::ApiVersion::try_from(context.api_version) {
             Ok(kvrpcpb::ApiVersion::V1) => ApiVersion::V1,
             Ok(kvrpcpb::ApiVersion::V1ttl) => ApiVersion::V1Ttl,
@@ -34,13 +37,14 @@ pub fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
         },
         replica_read: context.replica_read,
         stale_read: context.stale_read,
-        // Of a disk that is full nobody gets more, whatever he says.
+        // `AllowedOnAlreadyFull` is treated like `AllowedOnAlmostFull`, because a full disk accepts
+        // no writes.
         allowed_on_almost_full: context.disk_full_opt
             != i32::from(kvrpcpb::DiskFullOpt::NotAllowedOnFull),
     }
 }
 
-/// What a store has seen, for the wire. The cluster is filled in by whoever sends it.
+/// Encodes a store's ID and timestamp high-water marks. The caller must fill in the cluster ID.
 pub fn seen_to_proto(store: StoreId, seen: &Seen) -> internal::ReportSeenRequest {
     internal::ReportSeenRequest {
         cluster_id: 0,
@@ -53,7 +57,7 @@ pub fn seen_to_proto(store: StoreId, seen: &Seen) -> internal::ReportSeenRequest
     }
 }
 
-/// What a store has seen, from the wire.
+/// Decodes a store's ID and timestamp high-water marks.
 pub fn seen(request: &internal::ReportSeenRequest) -> Seen {
     Seen {
         id: request.highest_id,
@@ -64,7 +68,7 @@ pub fn seen(request: &internal::ReportSeenRequest) -> Seen {
     }
 }
 
-/// What a store remembers of its standing.
+/// Decodes a store's registration state.
 pub fn standing(standing: internal::Standing) -> Standing {
     let one = |one: internal::Incarnation| Incarnation { counter: one.counter, number: one.number };
     Standing {
@@ -74,7 +78,7 @@ pub fn standing(standing: internal::Standing) -> Standing {
     }
 }
 
-/// The same for the wire.
+/// Encodes a store's registration state.
 pub fn standing_to_proto(standing: &Standing) -> internal::Standing {
     let one =
         |one: &Incarnation| internal::Incarnation { counter: one.counter, number: one.number };
@@ -85,17 +89,17 @@ pub fn standing_to_proto(standing: &Standing) -> internal::Standing {
     }
 }
 
-/// A range from the wire.
+/// Decodes a key range.
 pub fn key_range(range: kvrpcpb::KeyRange) -> KeyRange {
     KeyRange { start: range.start_key, end: range.end_key }
 }
 
-/// A pair for the wire.
+/// Encodes a key-value pair.
 pub fn pair_to_proto(pair: KvPair) -> kvrpcpb::KvPair {
     kvrpcpb::KvPair { key: pair.key, value: pair.value, ..kvrpcpb::KvPair::default() }
 }
 
-/// An order for the wire, without a header.
+/// Encodes an operator step as a region heartbeat response. The caller must fill in the header.
 pub fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
     let mut out = pdpb::RegionHeartbeatResponse {
         region_id: order.region.0,
@@ -124,7 +128,8 @@ pub fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
     out
 }
 
-/// An order from the wire; `None` if it is none, or one that this version does not know.
+/// Decodes an operator step from a region heartbeat response. Returns `None` if the response has no
+/// step, or one that this version does not support.
 pub fn order(answer: pdpb::RegionHeartbeatResponse) -> Option<Order> {
     let instruction = if let Some(change) = &answer.change_peer {
         Instruction::ChangePeer(peer_change(change)?)
@@ -167,7 +172,7 @@ fn peer_change(change: &pdpb::ChangePeer) -> Option<PeerChange> {
     Some(PeerChange { kind, peer: change.peer.as_ref().map(peer)? })
 }
 
-/// Decodes the metadata of a store.
+/// Decodes a store's metadata.
 pub fn store_from_proto(store: metapb::Store) -> Store {
     Store {
         id: StoreId(store.id),
@@ -183,7 +188,8 @@ pub fn store_from_proto(store: metapb::Store) -> Store {
     }
 }
 
-/// `message` with its code and remedy, and with what TiKV calls the error: programs look for that.
+/// Formats `message` with its error code and remedy. Also appends TiKV's name for the error, if
+/// there is one, because clients match on it.
 pub fn with_remedy(message: &str, code: Code) -> String {
     let entry = code.entry();
     let text = format!("{message} [{code}]; try: {}", entry.remedy);

@@ -4,22 +4,22 @@ use proto::internal::{self as wire, raft_message};
 use raft::{ConfState, Entry, EntryKind, Message, MessageBody, RejectHint, Snapshot, SnapshotMeta};
 use types::{KeyRange, limits};
 
-/// Why bytes of another store are not taken.
+/// An error that occurred while decoding a message from another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// They are not what was sent.
+    /// The message was corrupted in transit.
     #[error("checksum mismatch: sent {sent:08x}, computed {computed:08x}")]
     Checksum {
-        /// What the sender says.
+        /// The checksum that the sender included.
         sent: u32,
-        /// What its bytes give.
+        /// The checksum of the received bytes.
         computed: u32,
     },
-    /// They are no protobuf.
+    /// The bytes are not a valid protobuf message.
     #[error(transparent)]
     Decode(#[from] prost::DecodeError),
-    /// No store of this version says that.
-    #[error("no valid {0}")]
+    /// A field is missing or has a value that this version never sends. The string names the field.
+    #[error("invalid {0}")]
     Invalid(&'static str),
 }
 
@@ -96,7 +96,7 @@ pub fn raft_from_wire(message: wire::RaftMessage) -> Result<(Message, KeyRange)>
     use raft_message::Body;
 
     let wire::RaftMessage { from, to, term, start_key, end_key, body } = message;
-    let body = match body.ok_or(WireError::Invalid("body of a Raft message"))? {
+    let body = match body.ok_or(WireError::Invalid("Raft message body"))? {
         Body::Append(wire::Append { index, log_term, entries, commit }) => {
             let entries = entries.into_iter().map(entry_from_wire).collect::<Result<_>>()?;
             MessageBody::Append { index, log_term, entries, commit }
@@ -139,18 +139,18 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry> {
     let kind = match wire::EntryKind::try_from(entry.kind) {
         Ok(wire::EntryKind::Normal) => EntryKind::Normal,
         Ok(wire::EntryKind::ConfChange) => EntryKind::ConfChange,
-        Err(_) => return Err(WireError::Invalid("kind of an entry")),
+        Err(_) => return Err(WireError::Invalid("Raft entry kind")),
     };
-    // The log would refuse it, and a store whose log refuses something stops.
+    // Reject an oversized entry here. The Raft log would fail to append it, which stops the store.
     if limits::ENTRY_BYTES_MAX < entry.data.len() {
-        return Err(WireError::Invalid("length of an entry"));
+        return Err(WireError::Invalid("Raft entry length"));
     }
     Ok(Entry { term: entry.term, index: entry.index, kind, data: entry.data })
 }
 
 fn snapshot_from_wire(snapshot: wire::RaftSnapshot) -> Result<Snapshot> {
     let wire::RaftSnapshot { index, term, conf, data } = snapshot;
-    let conf = conf.ok_or(WireError::Invalid("members of a snapshot"))?;
+    let conf = conf.ok_or(WireError::Invalid("snapshot conf state"))?;
     let wire::ConfState { voters, voters_outgoing, learners, learners_next, auto_leave } = conf;
     let conf = ConfState { voters, voters_outgoing, learners, learners_next, auto_leave };
     Ok(Snapshot { meta: SnapshotMeta { index, term, conf }, data })

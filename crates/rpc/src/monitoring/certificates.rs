@@ -1,4 +1,5 @@
-//! Tells the operator about the certificates of a node, in the log and as a metric.
+//! Monitors a node's TLS certificates. Logs warnings about expiry and defects, and exports the
+//! expiry times as a metric.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -8,14 +9,15 @@ use tls::{Certificate, Report, Security, Urgency};
 
 use super::metrics::gauges;
 
-/// How often the files are checked for changes and the certificates for expiry.
+/// How often to check the certificate files for changes and the certificates for expiry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a warning is repeated, and how often an urgent one is.
+/// How often to repeat regular and urgent warnings, respectively.
 const REPEAT: Duration = Duration::from_secs(24 * 3600);
 const REPEAT_URGENT: Duration = Duration::from_secs(3600);
 
-/// Reloads changed certificates and logs warnings, until the future is dropped. Returns at once without TLS.
+/// Reloads changed certificates and logs warnings until the future is dropped. Returns immediately
+/// if TLS is disabled.
 pub async fn monitor(security: Security) {
     let (clock, mut logged) = (RealClock::new(), Logged::default());
     while let Some(report) = security.report() {
@@ -29,19 +31,19 @@ pub async fn monitor(security: Security) {
     }
 }
 
-/// What a warning is about.
+/// Identifies a warning, so that repeats can be suppressed.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Expiry(Certificate, Urgency),
     Defect(String),
 }
 
-/// The warnings that were logged recently, each with the time at which it may be repeated.
+/// The recently logged warnings, each with the earliest time at which it may be repeated.
 #[derive(Debug, Default)]
 struct Logged(BTreeMap<Subject, Duration>);
 
 impl Logged {
-    /// The warnings to log at `now`.
+    /// Returns the warnings that are due at `now`, and marks them as logged.
     fn due(&mut self, report: &Report, now: Duration) -> Vec<(Urgency, String)> {
         self.0.retain(|_, repeat_at| now < *repeat_at);
         let expiries = report.certificates.iter().filter_map(|certificate| {
@@ -63,7 +65,7 @@ impl Logged {
     }
 }
 
-/// The expiry times of the certificates in use. Exports nothing without TLS.
+/// Exports the expiry times of the certificates in use. Exports nothing if TLS is disabled.
 #[derive(Debug)]
 pub(crate) struct CertificateMetrics(pub(crate) Security);
 
@@ -78,7 +80,7 @@ impl Collector for CertificateMetrics {
         gauges(
             &mut encoder,
             "tinykv_certificate_expiry_timestamp_seconds",
-            "Unix time at which a certificate expires",
+            "Expiry time of each TLS certificate used by this node, in seconds since the Unix epoch",
             expiries,
         )
     }

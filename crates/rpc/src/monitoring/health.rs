@@ -1,6 +1,8 @@
-//! `grpc.health.v1.Health`, on every gRPC port. client-go probes stores with it after a failed request.
+//! The `grpc.health.v1.Health` service, served on every gRPC port. client-go uses it to probe a
+//! store after a failed request.
 //!
-//! `tinykv status` also fetches a node's TLS report with a health check, because status ports are often not reachable.
+//! `tinykv status` also uses a health check to fetch a node's TLS report, because status ports are
+//! often unreachable.
 
 use futures_util::{StreamExt, stream};
 use proto::health::{
@@ -16,16 +18,16 @@ use crate::net::{
     listen::{Phase, until_draining},
 };
 
-/// Says whether this process serves. It does until it drains.
+/// Reports `SERVING` until the process starts draining.
 #[derive(Clone, Debug)]
 pub struct HealthService {
-    /// The services of the port; the empty name stands for all of them.
+    /// The services on this port. A check for the empty service name covers all of them.
     services: &'static [&'static str],
     phase: watch::Receiver<Phase>,
 }
 
 impl HealthService {
-    /// Creates a service that reports on `services` according to the phase of the process.
+    /// Creates a health service that reports the status of `services` based on the process phase.
     pub fn new(services: &'static [&'static str], phase: watch::Receiver<Phase>) -> HealthService {
         HealthService { services, phase }
     }
@@ -49,7 +51,7 @@ impl Health for HealthService {
         let report = caller.and_then(Caller::node_report);
         let service = request.into_inner().service;
         if !service.is_empty() && !self.services.contains(&service.as_str()) {
-            return Err(Status::not_found(format!("there is no {service} here")));
+            return Err(Status::not_found(format!("unknown service {service}")));
         }
         let mut response = Response::new(self.status());
         if let Some(report) = report {
@@ -59,7 +61,7 @@ impl Health for HealthService {
         Ok(response)
     }
 
-    /// The status now, and once more when it changes; then the stream ends.
+    /// Streams the current status, sends it again when the process starts draining, and then ends.
     async fn watch(
         &self,
         _: Request<HealthCheckRequest>,

@@ -1,7 +1,8 @@
-//! The log's file: a new one begins when it is large, and when somebody has moved it away and says so.
+//! A log file with size-based rotation. It can also be reopened on request, after an external tool
+//! such as logrotate has renamed it.
 //!
-//! Everything here runs on the log's own thread. What fails leaves the file as it is: a log never stops the process that it
-//! describes.
+//! All I/O runs on the logging thread. If rotating or reopening fails, logging continues in the
+//! current file, because a logging failure must never stop the process.
 
 use std::{
     fs,
@@ -16,32 +17,32 @@ use std::{
 
 use runtime::{Clock, real::RealClock};
 
-/// Has the file opened again, by its name: whoever has moved it away wants a new one.
+/// A handle for requesting that the log file be reopened by path, after external rotation.
 #[derive(Clone, Debug, Default)]
 pub struct Reopen(Arc<AtomicBool>);
 
 impl Reopen {
-    /// The next record goes to the file that has the name then.
+    /// Requests that the file be reopened before the next record is written.
     pub fn request(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// A file that records are appended to.
+/// An append-only log file.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     path: PathBuf,
     file: fs::File,
     bytes: u64,
-    /// A file of that size is full; 0: none ever is.
+    /// The size at which the file is rotated. 0 disables rotation.
     max_bytes: u64,
-    /// How many full ones are kept; 0: all.
+    /// The number of rotated files to keep. 0 keeps all of them.
     max_backups: usize,
     reopen: Reopen,
 }
 
 impl LogFile {
-    /// Opens the file, and creates it and its folder if they are missing.
+    /// Opens the file for appending. Creates the file and its directory if they do not exist.
     pub(crate) fn open(path: &Path, max_bytes: u64, max_backups: usize) -> io::Result<LogFile> {
         let file = append_to(path)?;
         let bytes = file.metadata()?.len();
@@ -53,9 +54,9 @@ impl LogFile {
         self.reopen.clone()
     }
 
-    /// Keeps the file under another name, and begins a new one.
+    /// Renames the file to a timestamped backup, starts a new file and deletes excess backups.
     fn rotate(&mut self) -> io::Result<()> {
-        // Others may have moved it meanwhile: then there is nothing to keep.
+        // The file may have been moved externally, in which case there is nothing to rename.
         match fs::rename(&self.path, self.backup_now()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => self.begin_again()?,
@@ -74,7 +75,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// `tinykv.log` becomes `tinykv-2026-12-21T10-02-03.123.log`, as PD and TiKV have it.
+    /// Returns the backup path for the current time. As in PD and TiKV, `tinykv.log` becomes
+    /// `tinykv-2026-12-21T10-02-03.123.log`.
     fn backup_now(&self) -> PathBuf {
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + RealClock::new().wall());
         let time = time.to_string().replace(':', "-").replace('Z', "");
@@ -82,7 +84,7 @@ impl LogFile {
         self.path.with_file_name(format!("{stem}-{time}{extension}"))
     }
 
-    /// The file's name before and from the last point on.
+    /// Splits the file name into its stem and its extension, including the dot.
     fn name(&self) -> (String, String) {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.unwrap_or_default().to_string_lossy().into_owned()
@@ -94,7 +96,7 @@ impl LogFile {
         (text(self.path.file_stem()), extension)
     }
 
-    /// The files that were kept. Names sort as their times do.
+    /// Lists the rotated files. Sorting them by name orders them by time.
     fn backups(&self) -> io::Result<Vec<PathBuf>> {
         let (stem, extension) = self.name();
         let is_time = |text: &str| {
@@ -120,7 +122,7 @@ fn append_to(path: &Path) -> io::Result<fs::File> {
     fs::OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Takes whole records: one never lies in two files.
+/// Each `write` call must pass a complete record. A record is never split across files.
 impl Write for LogFile {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         if self.reopen.0.swap(false, Ordering::Relaxed) {
@@ -130,7 +132,7 @@ impl Write for LogFile {
             && self.bytes > 0
             && self.max_bytes < self.bytes + record.len() as u64;
         if is_full && self.rotate().is_err() {
-            // It is tried again when as much has come once more.
+            // Retry the rotation after another `max_bytes` have been written.
             self.bytes = 0;
         }
         self.file.write_all(record)?;
@@ -172,7 +174,7 @@ mod tests {
         backups.sort();
         let kept: Vec<String> = backups.iter().map(|path| read(path)).collect();
         assert_eq!(kept, ["1", "12345\n123\n"]);
-        assert_eq!(read(&others), "x", "another program's log is not touched");
+        assert_eq!(read(&others), "x", "unrelated log files must not be deleted");
     }
 
     #[test]
@@ -186,7 +188,7 @@ mod tests {
         log.reopen().request();
         log.write_all(b"c").unwrap();
         assert_eq!((read(&moved), read(&path)), ("ab".to_owned(), "c".to_owned()));
-        // A start appends to what is there.
+        // A restart appends to the existing file.
         LogFile::open(&path, 0, 0).unwrap().write_all(b"d").unwrap();
         assert_eq!(read(&path), "cd");
     }

@@ -1,11 +1,12 @@
-//! Log records: text for people, JSON for collectors, TiKV's unified format for tools that parse it.
+//! Sets up logging in one of three formats: human-readable text, JSON for log collectors, or TiKV's
+//! unified log format for tools that parse it.
 //!
-//! Records go through a bounded queue to a thread of their own. When the disk or the terminal does not keep up,
-//! records are dropped, on purpose: a log must never stop the process that it describes, also not when its disk is
-//! full.
+//! Records are sent through a bounded queue to a dedicated thread. If the disk or terminal cannot
+//! keep up, records are deliberately dropped. Logging must never block the process, even when the
+//! disk is full.
 //!
-//! The library emits records and never installs a subscriber: only binaries call [`install`]. Programs that embed a
-//! cluster keep theirs.
+//! Library code only emits records. Only binaries call [`install`], so an application that embeds a
+//! cluster keeps its own subscriber.
 
 use std::{
     fmt::{self, Write as _},
@@ -35,8 +36,8 @@ use super::log_file::LogFile;
 
 pub use super::log_file::Reopen;
 
-/// The crates of this workspace. Others' records are written from `warn` on: their debug records are for their
-/// authors.
+/// The workspace crates, which log at the configured level. Dependencies only log at `warn` and
+/// above, since their lower levels are not useful to operators.
 const OURS: [&str; 15] = [
     "bench",
     "chaos",
@@ -55,24 +56,24 @@ const OURS: [&str; 15] = [
     "types",
 ];
 
-/// Why records cannot be written.
+/// An error that occurred while setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The log file.
+    /// The log file could not be opened.
     #[error("cannot open log file {}: {source}", path.display())]
     Open {
-        /// Its path.
+        /// The path of the log file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A program installs its subscriber once.
-    #[error("a subscriber is installed already")]
+    /// A global subscriber is already set. A process can only install one.
+    #[error("cannot set up logging: a global tracing subscriber is already installed")]
     Installed,
 }
 
-/// Writes what is still in the queue when it is dropped. Keep it until the process ends.
-#[must_use = "records that wait are lost unless this is dropped last"]
+/// Flushes queued log records when dropped. Keep it alive until the process exits.
+#[must_use = "queued log records are lost unless the guard is dropped last"]
 #[derive(Debug)]
 pub struct LogGuard {
     _worker: WorkerGuard,
@@ -80,16 +81,19 @@ pub struct LogGuard {
 }
 
 impl LogGuard {
-    /// What has the log's file opened again; `None` if records go to standard error.
+    /// Returns a handle for reopening the log file, or `None` when logging to stderr.
     pub fn reopen(&self) -> Option<Reopen> {
         self.reopen.clone()
     }
 }
 
-/// Installs the subscriber of this process. `color`: whether text on standard error may be coloured.
+/// Installs the global subscriber. `color` allows coloured output when logging to a terminal on
+/// stderr.
 ///
 /// # Errors
-/// The log file cannot be opened, or a subscriber is installed.
+///
+/// Returns `Open` if the log file cannot be opened, and `Installed` if a global subscriber is
+/// already set.
 pub fn install(settings: &LogSettings, color: bool) -> Result<LogGuard, LogError> {
     let (output, worker, reopen) = if settings.file.as_os_str().is_empty() {
         let (output, worker) = queue(io::stderr());
@@ -120,7 +124,7 @@ fn open(settings: &LogSettings) -> Result<LogFile, LogError> {
         .map_err(|source| LogError::Open { path: path.clone(), source })
 }
 
-/// The subscriber for these settings, writing to `output`.
+/// Builds a subscriber that writes to `output` according to `settings`.
 fn subscriber<W>(settings: &LogSettings, color: bool, output: W) -> impl Subscriber + Send + Sync
 where
     W: for<'a> tracing_subscriber::fmt::MakeWriter<'a> + Send + Sync + 'static,
@@ -179,13 +183,14 @@ where
     }
 }
 
-/// `2026/11/22 10:02:03.123 +00:00`.
+/// Formats a Unix time like `2026/11/22 10:02:03.123 +00:00`.
 fn tikv_time(wall: Duration) -> String {
     let time = humantime::format_rfc3339_millis(UNIX_EPOCH + wall).to_string();
     time.replace('-', "/").replace('T', " ").replace('Z', " +00:00")
 }
 
-/// A value of the unified format: a JSON string if it has characters that the format uses itself.
+/// Formats a value for the unified log format. The value is quoted as a JSON string if it is empty
+/// or contains whitespace or delimiters.
 fn tikv_quoted(text: &str) -> String {
     let is_special = |c: char| c <= ' ' || matches!(c, '"' | '=' | '[' | ']');
     if text.is_empty() || text.contains(is_special) {

@@ -1,7 +1,8 @@
-//! Metrics in Prometheus' text format. Read when somebody asks: nothing is counted twice, and a scrape costs the
-//! scraper.
+//! Exports metrics in the Prometheus text format. Collectors read the components' existing
+//! statistics at scrape time, so there is no duplicate bookkeeping and metrics cost nothing between
+//! scrapes.
 //!
-//! Names are TiKV's or PD's where the meaning is theirs, else they begin with `tinykv_`.
+//! A metric uses its TiKV or PD name if it has the same meaning. Other names start with `tinykv_`.
 
 use std::{fmt, time::Duration};
 
@@ -14,7 +15,7 @@ use prometheus_client::{
 use runtime::{Clock as _, real::RealClock};
 use types::Histogram;
 
-/// The metrics of one port.
+/// The registry of metrics served on one port.
 pub struct Metrics(Registry);
 
 impl fmt::Debug for Metrics {
@@ -24,7 +25,7 @@ impl fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// Metrics of a process and of the given parts of it.
+    /// Creates a registry with the process metrics and the given collectors.
     pub fn new(parts: Vec<Box<dyn Collector>>) -> Metrics {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(ProcessMetrics { started: RealClock::new().wall() }));
@@ -34,16 +35,16 @@ impl Metrics {
         Metrics(registry)
     }
 
-    /// Adds the metrics of one more part.
+    /// Adds another collector.
     pub fn with(mut self, part: impl Collector) -> Metrics {
         self.0.register_collector(Box::new(part));
         self
     }
 
-    /// The text that a scraper gets.
+    /// Encodes all metrics as a scrape response.
     pub fn encode(&self) -> String {
         let mut out = String::new();
-        text::encode(&mut out, &self.0).expect("writing to a string does not fail");
+        text::encode(&mut out, &self.0).expect("writing to a String should not fail");
         out
     }
 }
@@ -71,7 +72,7 @@ pub fn gauge(
     metric.encode(encoder.encode_descriptor(name, help, unit, metric.metric_type())?)
 }
 
-/// Gauges of one name, each with its labels.
+/// Encodes a family of gauges, each with its own labels.
 pub fn gauges(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -85,16 +86,17 @@ pub fn gauges(
     Ok(())
 }
 
-/// What the values of a histogram are.
+/// The unit of a histogram's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// Counts.
+    /// Plain counts, exported unchanged.
     One,
-    /// Microseconds, shown as seconds.
+    /// Microseconds, exported as seconds.
     Micros,
 }
 
-/// Histograms of one name, each with its labels. All have all buckets, or `sum by (le)` over them would be wrong.
+/// Encodes a family of histograms, each with its own labels. Empty buckets are included, since
+/// `sum by (le)` requires all histograms to have the same buckets.
 pub fn histograms<'a, const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -110,7 +112,8 @@ pub fn histograms<'a, const N: usize>(
     for (labels, histogram) in histograms {
         let mut buckets: Vec<(f64, u64)> = (0..N)
             .filter_map(|index| {
-                // Buckets count whole numbers below their bound: none lies between it and the one before.
+                // Bucket bounds are exclusive, but `le` is inclusive. For integer counts, `< bound`
+                // equals `<= bound - 1`.
                 let bound = Histogram::<N>::bound(index)?;
                 let below = if scale == Scale::One { bound - 1 } else { bound };
                 Some((scaled(below), histogram.buckets[index]))
@@ -131,10 +134,10 @@ pub fn histograms<'a, const N: usize>(
     Ok(())
 }
 
-/// What the operating system says of this process.
+/// Exports the standard Prometheus process metrics.
 #[derive(Debug)]
 struct ProcessMetrics {
-    /// When it began, since 1970.
+    /// The process start time, relative to the Unix epoch.
     started: Duration,
 }
 
@@ -146,20 +149,21 @@ impl Collector for ProcessMetrics {
         let cpu_metric = ConstCounter::new(cpu);
         let descriptor = e.encode_descriptor(
             "process_cpu_seconds",
-            "User and system time spent",
+            "Total user and system CPU time used by the process, in seconds",
             None,
             cpu_metric.metric_type(),
         )?;
         cpu_metric.encode(descriptor)?;
         let resident = usage.resident_bytes as f64;
-        gauge(e, "process_resident_memory_bytes", "Resident memory", None, resident)?;
+        gauge(e, "process_resident_memory_bytes", "Resident memory size of the process, in bytes", None, resident)?;
         let started = self.started.as_secs_f64();
-        gauge(e, "process_start_time_seconds", "When the process began", None, started)?;
-        gauge(e, "process_open_fds", "Open files and sockets", None, usage.open_files as f64)
+        gauge(e, "process_start_time_seconds", "Start time of the process, in seconds since the Unix epoch", None, started)?;
+        gauge(e, "process_open_fds", "Number of file descriptors that the process has open, including sockets", None, usage.open_files as f64)
     }
 }
 
-/// A reading of `/proc/self`. Zero where the platform has none.
+/// The resource usage of this process, read from `/proc/self`. All fields are zero on platforms
+/// without procfs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ProcessUsage {
     pub(crate) cpu: Duration,
@@ -171,7 +175,8 @@ impl ProcessUsage {
     pub(crate) fn read() -> ProcessUsage {
         let ticks_per_second = rustix::param::clock_ticks_per_second();
         let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        // The command may contain spaces and parentheses; fields are counted behind its last parenthesis.
+        // The command name may contain spaces and parentheses, so count fields from the last
+        // closing parenthesis.
         let fields: Vec<u64> = stat
             .rsplit_once(')')
             .map(|(_, rest)| {

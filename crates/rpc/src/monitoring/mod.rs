@@ -1,4 +1,4 @@
-//! Logs, metrics and health checks of a server process.
+//! Logging, metrics and health checks for a server process.
 
 pub mod certificates;
 pub mod health;

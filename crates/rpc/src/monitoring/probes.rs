@@ -1,6 +1,7 @@
-//! `/livez`, `/readyz`, `/healthz` and `/metrics`, the same on every port.
+//! The `/livez`, `/readyz`, `/healthz` and `/metrics` endpoints, which are the same on every port.
 //!
-//! Live: the process turns. Ready: it takes requests. `?verbose` gives one line per reason.
+//! A process is live if it responds at all, and ready if it accepts requests. `?verbose` adds one
+//! line per readiness check.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use super::{certificates::CertificateMetrics, metrics::Metrics};
 use crate::{net::listen::Phase, process::Process};
 
-/// What the probes look at.
+/// The process state that the probe endpoints report on.
 #[derive(Clone, Debug)]
 pub struct Probes {
     pub(crate) metrics: Arc<Metrics>,
@@ -27,7 +28,7 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Creates the probes of `process`. Adds the certificate metrics to `metrics`.
+    /// Creates the probes for `process`, and adds the certificate metrics to `metrics`.
     pub fn new(process: &Process, metrics: Metrics) -> Probes {
         let metrics = Arc::new(metrics.with(CertificateMetrics(process.access.security.clone())));
         Probes { metrics, phase: process.phase(), stopped: process.stopped.subscribe() }
@@ -39,7 +40,7 @@ struct Verbosity {
     verbose: Option<String>,
 }
 
-/// The paths of the probes.
+/// Returns a router for the probe endpoints.
 pub fn router(probes: Probes) -> Router {
     Router::new()
         .route("/livez", get(async || "ok\n"))
@@ -49,9 +50,10 @@ pub fn router(probes: Probes) -> Router {
         .with_state(probes)
 }
 
-/// The same paths while the process waits for something before it can start: alive, and not ready because of `reason`.
+/// Returns the router to use while startup is blocked. It reports the process as live but not
+/// ready, and gives `reason` as the cause.
 pub fn starting(reason: &str) -> Router {
-    let text = format!("- is starting: {reason}\nnot ready\n");
+    let text = format!("- server is starting: {reason}\nnot ready\n");
     let not_ready = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, text));
     Router::new().route("/livez", get(async || "ok\n")).fallback(not_ready)
 }
@@ -60,7 +62,7 @@ async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>)
     let running = *probes.phase.borrow() == Phase::Running;
     let stopped = probes.stopped.borrow().clone();
     let mut lines = Vec::new();
-    lines.push(if running { "+ takes requests".to_owned() } else { "- is stopping".to_owned() });
+    lines.push(if running { "+ server is accepting requests".to_owned() } else { "- server is stopping".to_owned() });
     lines.push(match &stopped {
         None => "+ storage is writable".to_owned(),
         Some(cause) => format!("- storage has stopped: {} [{}]", cause.message, cause.code),

@@ -1,13 +1,14 @@
-//! Who comes in, and what he may do: what a port does with a connection before its first request, and with each request before
-//! its service.
+//! Authenticates each connection before its first request, and authorizes each request before it
+//! reaches a service.
 //!
-//! Connections by TLS show a certificate of the cluster's authority, or end in the handshake. Plain text is served where there
-//! are no certificates, or while a cluster moves over. Where it is not taken, each request is answered with what to do about
-//! it, in the client's own language: a connection that just ends explains nothing. If names have roles (`rights/`), a request
-//! needs one.
+//! A TLS client must present a certificate signed by the cluster's CA, or the handshake fails.
+//! Plaintext is served if no certificates are configured, or while a cluster is migrating to TLS.
+//! Otherwise, each plaintext request gets a gRPC or HTTP error that explains the problem, which is
+//! more helpful than a closed connection. If a roles file is configured, each request also requires
+//! a role (`auth/`).
 //!
-//! Nodes pass some requests on to others, and say whom they have them from: that one's rights count where the request is
-//! answered, and not those of the node.
+//! A node that forwards a request names the original sender in a header. The receiving node
+//! authorizes the request as that sender, not as the forwarding node.
 
 use std::{
     convert::Infallible,
@@ -40,30 +41,31 @@ use crate::{
     auth::{InSpace, Rights, Role, Space, needed_by_request},
 };
 
-/// Says in a request that a node passes on who has sent it.
+/// The header that identifies the original sender of a forwarded request.
 const SENDER: HeaderName = HeaderName::from_static("tinykv-sender");
 
-/// Its value for somebody in plain text; and what stands there before the name in a certificate.
+/// The `SENDER` value for a plaintext client, and the prefix before a TLS client's common name.
 const PLAIN: &str = "plain";
 const BY_TLS: &[u8] = b"tls:";
 
-/// The least time between two log records about who was refused.
+/// The minimum interval between log records about rejected clients.
 const RECORD_EVERY: Duration = Duration::from_secs(1);
 
-/// How a process speaks with others, and who may do what in it. Clones share it.
+/// The TLS configuration and authorization rules of a process. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// The TLS setup.
+    /// The TLS configuration.
     pub security: Security,
-    /// `None`: everybody may do everything who comes in.
+    /// The role-based authorizer. If `None`, every accepted client has full access.
     pub rights: Option<Arc<Rights>>,
 }
 
 impl Access {
-    /// Reads a server's certificates and roles. `api` is the API mode of the cluster.
+    /// Loads a server's certificates and roles file. `api` is the API mode of the cluster.
     ///
     /// # Errors
-    /// The certificates or the roles can't be used.
+    ///
+    /// Returns an error if the certificates or the roles file cannot be loaded.
     pub fn open(settings: &SecuritySettings, api: ApiMode) -> Result<Access, StartError> {
         let rights = if settings.roles_path.as_os_str().is_empty() {
             None
@@ -73,7 +75,7 @@ impl Access {
         let peers = rights.clone().map(|rights| -> PeerCheck {
             Box::new(move |name| {
                 let checked = rights.check(name, Role::Peer);
-                // The TLS error adds its own code.
+                // Strip the error code, since the TLS error adds its own.
                 checked.map_err(|why| why.replace(&format!(" [{}]", Code::RoleMissing), ""))
             })
         });
@@ -88,13 +90,13 @@ impl Access {
     }
 }
 
-/// What all ports of a process have in common. Clones share it.
+/// Authenticates incoming connections. All ports of a process use clones of the same acceptor.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     access: Access,
-    /// The phase of the process.
+    /// The current phase of the process.
     pub phase: watch::Receiver<Phase>,
-    /// Where connections are served that have something large.
+    /// The thread pool for connections that carry large requests.
     pub aside: Aside,
     refused: Arc<Refused>,
 }
@@ -105,7 +107,8 @@ impl Acceptor {
         Acceptor { access, phase, aside, refused: Arc::default() }
     }
 
-    /// Finds out what a client speaks, and who it is. `None`: it was refused, or is gone.
+    /// Detects TLS or plaintext and authenticates the client. Returns `None` if the client was
+    /// rejected or has disconnected.
     pub(crate) async fn admit(
         &self,
         stream: TcpStream,
@@ -114,7 +117,7 @@ impl Acceptor {
         let Access { security, rights } = &self.access;
         let stream = match timeout(HANDSHAKE_TIMEOUT, security.accept(stream)).await {
             Ok(Ok(stream)) => stream,
-            // Probes open a port and close it, and so do clients that think better of it.
+            // Do not log a client that simply disconnects, as TCP health probes do.
             Ok(Err(error)) if error.get_ref().is_none() => return None,
             Ok(Err(error)) => {
                 self.refused.record(from, None, &error);
@@ -138,18 +141,19 @@ impl Acceptor {
     }
 }
 
-/// How a connection came.
+/// How a client connected.
 #[derive(Clone, Debug)]
 pub(crate) enum Arrival {
-    /// In plain text, which is fine.
+    /// A plaintext connection to a node that accepts plaintext.
     Plain,
-    /// By TLS.
+    /// A TLS connection from an authenticated caller.
     Tls(Caller),
-    /// In plain text, which is not taken.
+    /// A plaintext connection to a node that requires TLS.
     Unwanted,
 }
 
-/// Who sent a request: among the extensions of those that came by TLS.
+/// The authenticated sender of a request. It is stored in the extensions of every request from a
+/// TLS client.
 #[derive(Clone, Debug)]
 pub struct Caller(Arc<Known>);
 
@@ -159,12 +163,12 @@ struct Known {
     from: SocketAddr,
     rights: Option<Arc<Rights>>,
     refused: Arc<Refused>,
-    /// The TLS setup of this node.
+    /// This node's TLS configuration.
     security: Security,
 }
 
 impl Caller {
-    /// Somebody, for tests.
+    /// Returns an anonymous caller with full access, for tests.
     #[cfg(feature = "testing")]
     pub fn anybody() -> Caller {
         let from = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -172,10 +176,13 @@ impl Caller {
         Caller(Arc::new(Known { name: None, from, rights: None, refused, security }))
     }
 
-    /// From whom this caller has a request that it passes on. `None`: from somebody in plain text.
+    /// Returns the original sender of a request that this caller forwarded, or `None` if that
+    /// sender used plaintext.
     ///
     /// # Errors
-    /// Only nodes pass requests on, and plain text only where it is taken.
+    ///
+    /// Returns `PERMISSION_DENIED` if this caller lacks the `peer` role. Returns `UNAUTHENTICATED`
+    /// if the sender used plaintext and this node requires TLS.
     fn sender(&self, said: &HeaderValue) -> Result<Option<Caller>, Status> {
         self.check(Role::Peer)?;
         let Known { from, rights, refused, security, .. } = &*self.0;
@@ -192,47 +199,49 @@ impl Caller {
         }))))
     }
 
-    /// The TLS setup of the node that the caller is connected to.
+    /// Returns the TLS report of the node that the caller is connected to.
     pub(crate) fn node_report(&self) -> Option<tls::Report> {
         self.0.security.report()
     }
 
-    /// Whether there is something that it may not do.
+    /// Returns whether roles are enforced for this caller.
     pub fn has_limits(&self) -> bool {
         self.0.rights.is_some()
     }
 
-    /// Lets the caller do what needs `role`, if names have roles here.
+    /// Checks that the caller has `role`. Always succeeds if no roles file is configured.
     ///
     /// # Errors
-    /// PERMISSION_DENIED, with the role that is missing.
+    ///
+    /// Returns `PERMISSION_DENIED` with a message that names the missing role.
     pub fn check(&self, role: Role) -> Result<(), Status> {
         let Some(rights) = &self.0.rights else { return Ok(()) };
         rights.check(self.0.name.as_deref(), role).map_err(|why| self.refuse(why))
     }
 
-    /// The common name in the caller's certificate.
+    /// Returns the common name of the caller's certificate.
     pub fn name(&self) -> Option<&str> {
         self.0.name.as_deref()
     }
 
-    /// Whether the caller has `role`. Unlike [`check`](Caller::check), this logs nothing.
+    /// Returns whether the caller has `role`. Unlike [`check`](Caller::check), this does not log a
+    /// rejection.
     pub fn has_role(&self, role: Role) -> bool {
         self.0.rights.as_ref().is_none_or(|rights| rights.has_role(self.name(), role))
     }
 
-    /// The keys that it may touch. `None`: all.
+    /// Returns the key scope that the caller is limited to, or `None` if it may access all keys.
     pub fn space(&self) -> Option<Space> {
         self.0.rights.as_ref()?.space(self.0.name.as_deref()?)
     }
 
-    /// A refusal of a request about other keys.
+    /// Logs and returns the error for a request that accesses keys outside `scope`.
     pub fn refuse_keys(&self, space: &Space) -> Status {
         let name = self.0.name.as_deref().unwrap_or_default();
-        self.refuse(format!("{name} may touch only {space} [{}]", Code::RoleMissing))
+        self.refuse(format!("permission denied: {name} may only access {space} [{}]", Code::RoleMissing))
     }
 
-    /// Logs the rejection and returns PERMISSION_DENIED.
+    /// Logs the rejection and returns `PERMISSION_DENIED`.
     pub fn refuse(&self, why: String) -> Status {
         let Known { name, from, refused, .. } = &*self.0;
         refused.record(*from, name.as_deref(), &why);
@@ -240,10 +249,12 @@ impl Caller {
     }
 }
 
-/// The keys that whoever has sent a request may touch. `None`: all.
+/// Checks `request` against its sender's key scope. Returns that scope, or `None` if the sender may
+/// access all keys.
 ///
 /// # Errors
-/// The request is about others.
+///
+/// Returns `PERMISSION_DENIED` if the request accesses keys outside the scope.
 pub fn space_of<Q: InSpace>(request: &tonic::Request<Q>) -> Result<Option<Space>, Status> {
     let caller = request.extensions().get::<Caller>();
     let Some((caller, space)) = caller.and_then(|caller| Some((caller, caller.space()?))) else {
@@ -252,14 +263,14 @@ pub fn space_of<Q: InSpace>(request: &tonic::Request<Q>) -> Result<Option<Space>
     if request.get_ref().is_in(&space) { Ok(Some(space)) } else { Err(caller.refuse_keys(&space)) }
 }
 
-/// Says in a request that is about to be passed on who has sent it. Without that the next node would look at the rights of
-/// this one.
+/// Sets the `SENDER` header on a request that is about to be forwarded. Without it, the receiving
+/// node would authorize the request with this node's role.
 pub(crate) fn name_sender<B>(request: &mut Request<B>) {
     let sender = match request.extensions().get::<Caller>() {
         None => HeaderValue::from_static(PLAIN),
         Some(Caller(known)) => {
             let name = known.name.as_deref().unwrap_or_default();
-            // What can't be said is no name, and has no rights.
+            // A name that is not a valid header value is sent as an empty name, which has no role.
             HeaderValue::from_bytes(&[BY_TLS, name.as_bytes()].concat())
                 .unwrap_or(HeaderValue::from_static("tls:"))
         }
@@ -267,7 +278,7 @@ pub(crate) fn name_sender<B>(request: &mut Request<B>) {
     request.headers_mut().insert(SENDER, sender);
 }
 
-/// A service as one connection has it.
+/// Wraps a service to authorize the requests of one connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Admitted<S> {
     pub service: S,
@@ -303,7 +314,8 @@ where
     }
 }
 
-/// Looks whether whoever has sent a request that came by TLS may do what it asks for, and notes in it who that is.
+/// Authorizes a request that arrived over TLS, and stores its original sender in the request
+/// extensions.
 fn check<B>(caller: &Caller, request: &mut Request<B>) -> Result<(), Status> {
     let sender = match request.headers_mut().remove(SENDER) {
         None => Some(caller.clone()),
@@ -323,23 +335,24 @@ fn check_role<B>(caller: &Caller, request: &Request<B>) -> Result<(), Status> {
     let path = request.uri().path();
     caller.check(needed_by_request(request.method(), path, is_grpc(request)))?;
     match caller.space() {
-        // Whoever has a prefix speaks TiKV's protocol, where keys are looked at.
+        // Key scopes are only enforced for TiKV's protocol, so a scoped caller may not use the
+        // TinyKV services.
         Some(space) if path.starts_with("/tinykvpb.") => Err(caller.refuse_keys(&space)),
         _ => Ok(()),
     }
 }
 
-/// What gRPC says to plain text where it is not taken.
+/// Returns the gRPC error for a plaintext request to a node that requires TLS.
 fn plain_text() -> Status {
     let code = Code::TlsMismatch;
-    Status::unauthenticated(format!("takes TLS only, and this request is plain text [{code}]"))
+    Status::unauthenticated(format!("requires TLS, but the request was sent in plaintext [{code}]"))
 }
 
 fn no_plain_text<B>(request: &Request<B>) -> Response<Body> {
     if is_grpc(request) {
         return plain_text().into_http();
     }
-    let why = format!("this port takes TLS only: write https:// [{}]", Code::TlsMismatch);
+    let why = format!("this port requires TLS: use https:// [{}]", Code::TlsMismatch);
     sentence(StatusCode::BAD_REQUEST, &why)
 }
 
@@ -349,7 +362,7 @@ fn sentence(status: StatusCode, text: &str) -> Response<Body> {
     answer
 }
 
-/// Says who was refused, and why; not so often that somebody could fill the disk with it.
+/// Logs rejected clients. The log is rate-limited so that a client cannot fill the disk.
 #[derive(Debug, Default)]
 struct Refused(Mutex<Records>);
 
@@ -361,7 +374,7 @@ struct Records {
 
 impl Refused {
     fn record(&self, from: SocketAddr, name: Option<&str>, why: &dyn fmt::Display) {
-        let mut records = self.0.lock().expect("no code under this lock panics");
+        let mut records = self.0.lock().expect("rejection log mutex should not be poisoned");
         let now = Instant::now();
         if records.next.is_some_and(|next| now < next) {
             records.left_out += 1;
@@ -370,6 +383,6 @@ impl Refused {
         records.next = Some(now + RECORD_EVERY);
         let left_out = std::mem::take(&mut records.left_out);
         drop(records);
-        tracing::warn!(%from, name = name.unwrap_or_default(), left_out, "somebody was refused: {why}");
+        tracing::warn!(%from, name = name.unwrap_or_default(), left_out, "client rejected: {why}");
     }
 }

@@ -1,7 +1,8 @@
-//! The handlers of a connection's requests, polled by the task of the connection itself.
+//! Runs the request handlers of a connection inside the connection's own task.
 //!
-//! A task for each request would wake the connection once an answer, and every answer would leave in a write of its
-//! own. Polled together, all answers that are ready at a time (those of one sync above all) leave in one.
+//! With one task per request, every response would wake the connection and be sent in a separate
+//! write. Polling the handlers together sends all ready responses in a single write. This matters
+//! most for writes that complete in the same fsync.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -15,7 +16,7 @@ use hyper::rt::Executor;
 
 type Handler = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Takes the handlers that hyper starts for the requests of one connection.
+/// A hyper executor that collects the request handlers of one connection instead of spawning them.
 #[derive(Clone, Default)]
 pub(crate) struct Handlers {
     started: Arc<Mutex<Vec<Handler>>>,
@@ -30,17 +31,18 @@ impl Handlers {
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     fn execute(&self, handler: F) {
         let guarded = AssertUnwindSafe(handler).catch_unwind().map(|ended| {
-            // The stream was reset when its handler was dropped; the others of the connection go on.
+            // Dropping the handler has reset its stream. Other requests on the connection are
+            // unaffected.
             if ended.is_err() {
-                tracing::error!("a bug ended a request; see the message of the panic");
+                tracing::error!("request handler panicked, see the panic message for details");
             }
         });
         self.started().push(Box::pin(guarded));
     }
 }
 
-/// A connection together with the handlers of its requests. Ends with the connection; what still runs then has
-/// nobody to answer and is dropped.
+/// A future that drives a connection and its request handlers. It completes when the connection
+/// closes. Any remaining handlers are dropped, since their responses cannot be delivered.
 pub(crate) struct WithHandlers<C> {
     connection: Pin<Box<C>>,
     handlers: Handlers,
@@ -48,12 +50,12 @@ pub(crate) struct WithHandlers<C> {
 }
 
 impl<C> WithHandlers<C> {
-    /// `handlers` is the executor that `connection` was made with.
+    /// Creates the future. `handlers` must be the executor that `connection` was built with.
     pub(crate) fn new(connection: Pin<Box<C>>, handlers: Handlers) -> WithHandlers<C> {
         WithHandlers { connection, handlers, running: FuturesUnordered::new() }
     }
 
-    /// The connection alone.
+    /// Returns the underlying connection.
     pub(crate) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
@@ -65,8 +67,9 @@ impl<C: Future> Future for WithHandlers<C> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
         let this = &mut *self;
         loop {
-            // Answers first: the connection then writes all of them at once, and reads the next requests.
-            // What the handlers want of the store's threads is announced once for all of them.
+            // Poll the handlers first, so that the connection writes all their responses at once
+            // before it reads more requests. The handlers' wakeups of store threads are batched
+            // too.
             runtime::bell::together(|| {
                 while let Poll::Ready(Some(())) = this.running.poll_next_unpin(cx) {}
             });
@@ -90,7 +93,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts its handlers when it is polled first; counts how many had ended at each of its turns.
+    /// A connection that starts its handlers on the first poll. On each poll, it records how many
+    /// handlers have finished.
     struct FakeConnection {
         executor: Handlers,
         starts: Vec<Handler>,
@@ -149,12 +153,13 @@ mod tests {
                 (gate, handler)
             })
             .unzip();
-        // Two turns to start them: one that brings them, one after they have been polled.
+        // Starting up takes two connection polls: one to submit the handlers, and one after they
+        // have been polled.
         let mut connection = connection(handlers, &ended, 3);
         assert!(poll(&mut connection).is_pending());
         gates.into_iter().for_each(|gate| gate.send(()).unwrap());
         let Poll::Ready(turns) = poll(&mut connection) else {
-            panic!("its third turn is its last")
+            panic!("the connection should finish on its third poll")
         };
         assert_eq!(turns, [0, 0, 16]);
     }
@@ -164,12 +169,12 @@ mod tests {
         let ended = Arc::new(Mutex::new(0));
         let counted = ended.clone();
         let handlers: Vec<Handler> = vec![
-            Box::pin(async { panic!("a bug") }),
+            Box::pin(async { panic!("injected panic") }),
             Box::pin(async move { *counted.lock().unwrap() += 1 }),
         ];
         let mut connection = connection(handlers, &ended, 2);
         let Poll::Ready(turns) = poll(&mut connection) else {
-            panic!("its second turn is its last")
+            panic!("the connection should finish on its second poll")
         };
         assert_eq!(turns, [0, 1]);
     }

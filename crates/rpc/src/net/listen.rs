@@ -1,7 +1,8 @@
-//! Listening sockets and connections: HTTP/2 settings, graceful end, one task per connection. Who may come in is `net/acceptor.rs`.
+//! Listens on sockets and serves each connection in its own task, with HTTP/2 settings and graceful
+//! shutdown. See `net/acceptor.rs` for authentication.
 //!
-//! Services are plain tower services over hyper, so that the hot path of a store is a comparison of a path prefix and
-//! a call, without a router in between.
+//! Services are plain tower services on top of hyper. The hot path of a store is thus a path prefix
+//! comparison and a call, without a router in between.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -30,22 +31,24 @@ use super::{
 };
 use crate::admission::memory_quota::{Connection, Watched};
 
-/// How long a connection in plain text lasts where that is not taken: enough to hear why. It ends, because a node that speaks both
-/// may have taken a broken handshake for no TLS, and would stay with that.
+/// How long a rejected plaintext connection stays open, which is long enough to deliver the error.
+/// It must be closed eventually: a node that supports both modes may have fallen back to plaintext
+/// after a failed handshake, and would otherwise never retry TLS.
 const UNWANTED_LASTS: Duration = Duration::from_secs(1);
 
-/// What a connection may speak.
+/// The HTTP versions that a port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// HTTP/2 alone: gRPC.
+    /// Only HTTP/2, for gRPC.
     Http2,
-    /// HTTP/2 or HTTP/1.1, told apart by the first bytes.
+    /// HTTP/2 or HTTP/1.1, detected from the first bytes of the connection.
     Any,
 }
 
-/// Opens a listening socket. Port 0 takes a free one.
+/// Opens a listening socket. Port 0 selects a free port.
 pub async fn bind(addr: &str) -> io::Result<TcpListener> {
-    // A name that does not resolve is like an address that the machine does not have: both may appear after a boot.
+    // Report an unresolvable name as an unavailable address. Both errors can be transient during
+    // boot.
     let unresolved = |error: io::Error| match error.kind() {
         io::ErrorKind::InvalidInput => error,
         _ => io::Error::new(io::ErrorKind::AddrNotAvailable, error),
@@ -53,32 +56,34 @@ pub async fn bind(addr: &str) -> io::Result<TcpListener> {
     bind_first(tokio::net::lookup_host(addr).await.map_err(unresolved)?.collect())
 }
 
-/// Listens on the first address of a host name that this machine has. Other machines dial the same name, so loopback addresses
-/// come last.
+/// Listens on the first of a host name's addresses that is available on this machine. Loopback
+/// addresses are tried last, because other machines connect using the same name.
 fn bind_first(mut addrs: Vec<SocketAddr>) -> io::Result<TcpListener> {
     addrs.sort_by_key(|addr| addr.ip().is_loopback());
     let mut last = None;
     for addr in addrs {
         match bind_one(addr) {
             Ok(listener) => return Ok(listener),
-            // With the next address, two servers would share the name and the port.
+            // Do not try the next address, or two servers would end up sharing the same name and
+            // port.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
             Err(error) => last = Some(error),
         }
     }
     Err(last.unwrap_or_else(|| {
-        io::Error::new(io::ErrorKind::InvalidInput, "the address names no host")
+        io::Error::new(io::ErrorKind::InvalidInput, "the host name did not resolve to any address")
     }))
 }
 
 fn bind_one(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket =
         socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::STREAM, None)?;
-    // A restart must not wait for the connections of its predecessor to time out.
+    // Allow a restarted server to bind while old connections are still in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     if addr.is_ipv6() && addr.ip().is_unspecified() {
-        // `[::]` may advertise an IPv4 address, so it must accept IPv4 whatever the system's default is.
+        // A server on `[::]` may advertise an IPv4 address, so accept IPv4 regardless of the system
+        // default.
         socket.set_only_v6(false)?;
     }
     socket.bind(&addr.into())?;
@@ -86,18 +91,19 @@ fn bind_one(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Says when to stop: first gracefully, then at once.
+/// The lifecycle phase of a process. Shutdown first drains gracefully and then stops immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// Serve.
+    /// Serve requests normally.
     Running,
-    /// Take no new connections and requests, finish those under way.
+    /// Accept no new connections or requests, but finish in-flight requests.
     Draining,
-    /// Drop everything.
+    /// Close all connections immediately.
     Stopped,
 }
 
-/// Serves connections of `listener` until the phase is [`Phase::Stopped`], or all have ended while draining.
+/// Serves connections from `listener`. Returns when the phase reaches [`Phase::Stopped`], or when
+/// all connections have closed while draining.
 pub async fn serve<S>(listener: TcpListener, protocol: Protocol, service: S, entrance: Acceptor)
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
@@ -112,16 +118,17 @@ where
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => {
-                    // Small answers must not wait for more of them.
+                    // Disable Nagle's algorithm, which would delay small responses.
                     let _ = stream.set_nodelay(true);
                     let (service, entrance) = (service.clone(), entrance.clone());
                     let aside = entrance.aside.clone();
                     let connection = connection(stream, from, protocol, service, entrance);
                     connections.spawn(async move { aside.serve(connection).await });
                 }
-                // Out of file descriptors, usually: wait for some to come back instead of spinning.
+                // This usually means that file descriptors have run out. Back off instead of
+                // spinning.
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(%error, "failed to accept connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             },
@@ -196,16 +203,17 @@ async fn connection<S>(
     });
     match served.await {
         Some(Ok(())) => {}
-        // Clients go away in many ways; none of them is our error.
-        Some(Err(error)) => tracing::debug!(%error, "connection ended"),
+        // Clients disconnect in many ways, none of which is a server error.
+        Some(Err(error)) => tracing::debug!(%error, "connection closed with error"),
         None => {
-            tracing::warn!(%from, "a client took no answers while others waited for their memory")
+            tracing::warn!(%from, "closed connection to free response memory: client stopped reading responses")
         }
     }
 }
 
-/// The messages of a client's stream, until the process drains. A stream that the client never ends (all do that:
-/// BatchCommands, timestamps, heartbeats) would hold up the end of the process until its deadline.
+/// Wraps a client's request stream so that it ends when the process starts draining. Clients never
+/// end their BatchCommands, TSO or heartbeat streams, which would otherwise delay shutdown until
+/// its deadline.
 pub fn while_running<S: Stream + Send + 'static>(
     messages: S,
     phase: &watch::Receiver<Phase>,
@@ -213,18 +221,19 @@ pub fn while_running<S: Stream + Send + 'static>(
     messages.take_until(until_draining(phase.clone())).boxed()
 }
 
-/// Returns when the process drains or stops.
+/// Waits until the process is draining or stopped.
 pub async fn until_draining(mut phase: watch::Receiver<Phase>) {
     until(&mut phase, Phase::Draining).await;
 }
 
 async fn until(phase: &mut watch::Receiver<Phase>, wanted: Phase) {
-    // An error means that whoever drives the phases is gone, which is the end as well.
+    // An error means that the phase sender was dropped, which also counts as shutdown.
     let _ = phase.wait_for(|phase| *phase >= wanted).await;
 }
 
-/// Opens a socket; none for an empty address. A machine that boots may get its address a moment after its programs have
-/// started: that is waited for, though not for ever, since somebody may have mistyped it.
+/// Opens a listening socket, or returns `None` if `addr` is empty. During boot, a machine may get
+/// its address shortly after its services start, so an unavailable address is retried. The retries
+/// are bounded, since the address may be mistyped.
 pub async fn bind_when_available(addr: &str) -> Result<Option<TcpListener>, StartError> {
     const ATTEMPTS_MAX: u32 = 60;
     const PAUSE: Duration = Duration::from_millis(500);
@@ -238,7 +247,7 @@ pub async fn bind_when_available(addr: &str) -> Result<Option<TcpListener>, Star
                 if error.kind() == io::ErrorKind::AddrNotAvailable && attempts < ATTEMPTS_MAX =>
             {
                 if attempts == 1 {
-                    tracing::warn!(addr, %error, "waiting for an address that this machine does not have");
+                    tracing::warn!(addr, %error, "listen address is not available on this machine, retrying");
                 }
                 attempts += 1;
                 tokio::time::sleep(PAUSE).await;
@@ -248,7 +257,7 @@ pub async fn bind_when_available(addr: &str) -> Result<Option<TcpListener>, Star
     }
 }
 
-/// Where a socket listens, with the port that it got.
+/// Returns the local address of a listener, including the port that the OS assigned.
 pub fn local_addr(listener: Option<&TcpListener>) -> Result<Option<SocketAddr>, StartError> {
     listener
         .map(TcpListener::local_addr)
@@ -263,7 +272,7 @@ mod tests {
     #[tokio::test]
     async fn a_name_with_several_addresses_has_one_listener() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
-        // The machine has no address of the documentation range.
+        // 192.0.2.1 is reserved for documentation, so it is never a local address.
         let listener = bind_first(vec![addr("192.0.2.1:0"), addr("127.0.0.1:0")]).unwrap();
         let taken = listener.local_addr().unwrap();
         assert!(taken.ip().is_loopback());

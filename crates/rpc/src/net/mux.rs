@@ -1,4 +1,5 @@
-//! Helpers for routing a request by its path. The store and the scheduler each build their mux from them.
+//! Helpers for routing requests by path. The store and the scheduler each build their own mux from
+//! them.
 
 use std::{
     convert::Infallible,
@@ -14,13 +15,13 @@ use tower::{Service, ServiceExt};
 
 use super::acceptor::name_sender;
 
-/// The future response of a mux.
+/// The response future of a mux.
 pub type ResponseFuture = Either<
     BoxFuture<'static, Result<Response<Body>, Infallible>>,
     Ready<Result<Response<Body>, Infallible>>,
 >;
 
-/// A mux of HTTP alone, for the status port of a store.
+/// A mux that only serves HTTP, for a store's status port.
 #[derive(Clone, Debug)]
 pub struct HttpMux(pub axum::Router);
 
@@ -46,7 +47,7 @@ pub fn serve_http(
     async move { router.call(request).await.map(|answer| answer.map(Body::new)) }.boxed()
 }
 
-/// The service in the path of a gRPC request: `/package.Service/Method`.
+/// Returns the service name from a gRPC request path of the form `/package.Service/Method`.
 pub fn service_of<B>(request: &Request<B>) -> &str {
     request
         .uri()
@@ -56,7 +57,7 @@ pub fn service_of<B>(request: &Request<B>) -> &str {
         .map_or("", |(service, _)| service)
 }
 
-/// Whether the content type of a request is gRPC.
+/// Returns whether a request has a gRPC content type.
 pub fn is_grpc<B>(request: &Request<B>) -> bool {
     request
         .headers()
@@ -64,12 +65,13 @@ pub fn is_grpc<B>(request: &Request<B>) -> bool {
         .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// The UNIMPLEMENTED response for a service that this port does not have.
+/// Returns the `UNIMPLEMENTED` response for a service that is not served on this port.
 pub fn unimplemented_service<B>(request: &Request<B>) -> Response<Body> {
-    Status::unimplemented(format!("there is no {} here", request.uri().path())).into_http()
+    Status::unimplemented(format!("{} is not served on this port", request.uri().path())).into_http()
 }
 
-/// Puts another service's name into the path. The generated servers compare whole paths.
+/// Replaces the service name in the request path. This is needed for service aliases, because the
+/// generated servers match on the full path.
 pub fn rename_service<B>(request: &mut Request<B>, service: &str) {
     let method = request.uri().path().rsplit('/').next().unwrap_or_default();
     let Ok(path) = HeaderValue::try_from(format!("/{service}/{method}")) else { return };
@@ -80,10 +82,12 @@ pub fn rename_service<B>(request: &mut Request<B>, service: &str) {
     }
 }
 
-/// Passes a request on as it came, whatever service and however long its stream, with the name of whoever has sent it.
+/// Forwards a request over `channel`, adding only a header that names the original sender. Works
+/// for any service, including streaming RPCs.
 ///
 /// # Errors
-/// Why nobody answers.
+///
+/// Returns the root cause if the target node cannot be reached.
 pub async fn pass_on(
     mut channel: Channel,
     mut request: Request<Incoming>,

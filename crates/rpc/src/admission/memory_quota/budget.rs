@@ -1,11 +1,12 @@
-//! Who may have how many of the bytes that all share. A step machine: it waits for nobody.
+//! The accounting behind a memory quota. This is a pure state machine that never blocks.
 //!
-//! Who wants more than there is stands in a queue and holds nothing meanwhile, so that those before him come to an end. From
-//! then on nobody else gets more than he has: a large request is not overtaken for ever by smaller ones.
+//! A caller that needs more bytes than are available joins a FIFO queue. It holds no bytes while it
+//! waits, so the callers ahead of it can finish. While the queue is not empty, no reservation may
+//! grow. This keeps small requests from starving a large one.
 
 use std::collections::VecDeque;
 
-/// The bytes, and who waits for some.
+/// A byte budget with a FIFO queue of waiters.
 #[derive(Debug)]
 pub(super) struct Budget {
     max: usize,
@@ -20,32 +21,32 @@ struct Waiting {
     bytes: usize,
 }
 
-/// Why somebody does not get what he wants.
+/// The reason why a reservation was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// It is more than all may have.
+    /// The request exceeds the entire budget.
     TooLarge,
-    /// Others have it, or wait for it.
+    /// Too few bytes are free, or other callers are already waiting.
     NoRoom,
 }
 
 impl Budget {
-    /// Nobody has any of `max` bytes.
+    /// Creates a budget of `max` bytes, all of them free.
     pub(super) fn new(max: usize) -> Budget {
         Budget { max, held: 0, waiting: VecDeque::new(), last: 0 }
     }
 
-    /// Bytes that all may have together.
+    /// Returns the size of the budget in bytes.
     pub(super) fn max(&self) -> usize {
         self.max
     }
 
-    /// Bytes that somebody has.
+    /// Returns the number of reserved bytes.
     pub(super) fn held(&self) -> usize {
         self.held
     }
 
-    /// Somebody who has `own` bytes wants to have `wanted`.
+    /// Grows a reservation from `current` to `wanted` bytes.
     pub(super) fn grow(&mut self, own: usize, wanted: usize) -> Result<(), Refusal> {
         let more = wanted.saturating_sub(own);
         if self.max < wanted {
@@ -58,26 +59,29 @@ impl Budget {
         Ok(())
     }
 
-    /// Somebody has `bytes` more, whether there is room or not.
+    /// Reserves `bytes` unconditionally, even if that exceeds the budget.
     pub(super) fn take(&mut self, bytes: usize) {
         self.held += bytes;
     }
 
-    /// Somebody gives `bytes` back. Returns whose turn it is: each has what he waited for.
+    /// Releases `bytes`. Returns the ID and reserved bytes of each waiter that was granted memory
+    /// as a result.
     pub(super) fn give_back(&mut self, bytes: usize) -> Vec<(u64, usize)> {
         self.held -= bytes;
         self.grant()
     }
 
-    /// Somebody who has nothing waits for `bytes`, not more than the budget. Some [`give_back`](Budget::give_back) or
-    /// [`leave`](Budget::leave) will name what is returned.
+    /// Queues a waiter for `bytes`, capped at the size of the budget. The caller must hold no
+    /// bytes. Returns the ID under which [`release`](Budget::release) or [`cancel`](Budget::cancel)
+    /// will report the grant.
     pub(super) fn wait(&mut self, bytes: usize) -> u64 {
         self.last += 1;
         self.waiting.push_back(Waiting { id: self.last, bytes: bytes.min(self.max) });
         self.last
     }
 
-    /// `id` waits no longer, if he does. Returns whose turn it is.
+    /// Removes waiter `id` from the queue, if present. Returns the waiters that were granted memory
+    /// as a result.
     pub(super) fn leave(&mut self, id: u64) -> Vec<(u64, usize)> {
         self.waiting.retain(|waiting| waiting.id != id);
         self.grant()
@@ -119,7 +123,7 @@ mod tests {
         assert_eq!((budget.grow(0, 50), budget.grow(0, 50)), (Ok(()), Ok(())));
         let (large, small) = (budget.wait(100), budget.wait(10));
         assert_eq!(budget.give_back(50), []);
-        assert_eq!(budget.grow(50, 51), Err(Refusal::NoRoom), "somebody waits");
+        assert_eq!(budget.grow(50, 51), Err(Refusal::NoRoom), "reservations must not grow while there are waiters");
         assert_eq!(budget.give_back(50), [(large, 100)]);
         assert_eq!(budget.give_back(100), [(small, 10)]);
     }
@@ -130,7 +134,7 @@ mod tests {
         budget.take(50);
         let (large, small, other) = (budget.wait(200), budget.wait(30), budget.wait(20));
         assert_eq!(budget.leave(large), [(small, 30), (other, 20)]);
-        assert_eq!(budget.leave(small), [], "he has it already");
+        assert_eq!(budget.leave(small), [], "cancelling a granted waiter should be a no-op");
         budget.take(70);
         assert_eq!((budget.held(), budget.give_back(170)), (170, vec![]));
     }

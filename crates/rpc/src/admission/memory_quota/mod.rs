@@ -1,8 +1,9 @@
-//! Memory of answers, within one bound for all of them: from when they are made until they have left. Requests have another
-//! one (`requests.rs`).
+//! A shared memory quota for responses. A response is charged from when it is built until it has
+//! been written to the socket. Requests have a separate quota (`requests.rs`).
 //!
-//! Nobody knows before how large an answer gets. So a read asks as it finds more; if there is no room it drops what it has,
-//! waits until there is, and begins anew. Small answers are not counted: there would be more to do for them than for a get.
+//! The size of a response is not known in advance, so a read grows its reservation as it finds more
+//! data. If the quota is exhausted, the read discards its partial result, waits for memory and
+//! starts over. Small responses are not charged, because the accounting would cost more than a get.
 
 mod budget;
 mod requests;
@@ -27,22 +28,22 @@ pub use resident::{limit_resident, resident_bytes};
 pub use responses::Connection;
 pub(crate) use responses::Watched;
 
-/// Answers of fewer bytes are not counted.
+/// Responses up to this many bytes are not charged to the quota.
 const SMALL: usize = 16 << 10;
 
-/// How often a request that waits for room looks for stuck connections that hold it.
+/// How often a request that is waiting for memory checks for stuck connections that hold it.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The bound. Clones share it.
+/// A memory quota with a FIFO wait queue. Clones share the quota.
 #[derive(Clone, Debug)]
 pub struct MemoryQuota(Arc<Mutex<Shared>>);
 
 #[derive(Debug)]
 struct Shared {
     budget: Budget,
-    /// The requests that wait for room, by their place in the queue.
+    /// The requests that are waiting for memory, by their queue ID.
     waiting: BTreeMap<u64, oneshot::Sender<Held>>,
-    /// Those on which an answer has left that was counted.
+    /// The connections that have carried a charged response.
     connections: Vec<Weak<Connection>>,
 }
 
@@ -59,12 +60,12 @@ impl Shared {
     }
 }
 
-/// What one answer holds. Given back when this is dropped.
+/// The memory reserved for one response or request. It is released on drop.
 #[derive(Debug)]
 pub struct Held {
     quota: MemoryQuota,
     bytes: usize,
-    /// Where it will leave.
+    /// The connection that the response will be sent on.
     connection: Option<Arc<Connection>>,
 }
 
@@ -75,7 +76,7 @@ impl MemoryQuota {
         MemoryQuota(Arc::new(Mutex::new(Shared { budget, waiting, connections: Vec::new() })))
     }
 
-    /// For an answer that holds nothing yet.
+    /// Returns an empty reservation for a new response.
     pub fn begin(&self) -> Held {
         self.holding(0)
     }
@@ -84,16 +85,17 @@ impl MemoryQuota {
         Held { quota: self.clone(), bytes, connection: Connection::current() }
     }
 
-    /// Bytes that all answers hold.
+    /// Returns the total number of reserved bytes.
     pub fn held(&self) -> usize {
         self.shared().budget.held()
     }
 
-    /// Room for an answer that had come to `bytes` and was given up: for twice as much, since nobody knows how much is missing.
-    /// Waits for it, behind those who came before.
+    /// Waits in FIFO order for enough memory to retry a response that was abandoned at `bytes`.
+    /// Reserves twice that amount, since the final size is unknown.
     ///
     /// # Errors
-    /// There never will be.
+    ///
+    /// Returns `InvalidRequest` if `bytes` exceeds the entire quota.
     pub async fn wait(&self, bytes: usize) -> Result<Held, Error> {
         let bytes_max = self.shared().budget.max();
         if bytes <= bytes_max {
@@ -103,8 +105,8 @@ impl MemoryQuota {
         }
     }
 
-    /// Room for `bytes`, or all that there is if that is less. Waits for it, behind those who came before, and meanwhile ends
-    /// the connections whose `answers` do not leave.
+    /// Waits in FIFO order to reserve `bytes`, capped at the size of the quota. While waiting,
+    /// periodically closes the stuck connections that hold memory from `response_quota`.
     async fn reserve(&self, bytes: usize, answers: &MemoryQuota) -> Held {
         let (mut turn, mut place) = {
             let mut shared = self.shared();
@@ -117,7 +119,7 @@ impl MemoryQuota {
             shared.waiting.insert(id, tell);
             (turn, QueueSlot { quota: self, id: Some(id) })
         };
-        // Room that is granted to a cancelled request is dropped with the channel, which gives it back.
+        // If this future is cancelled after a grant, dropping the channel releases the reservation.
         let mut held = loop {
             match timeout(LOOK, &mut turn).await {
                 Ok(held) => break held.unwrap_or_else(|_| self.begin()),
@@ -129,13 +131,14 @@ impl MemoryQuota {
         held
     }
 
-    /// Has `data`, which are ready to leave, counted until they have left. An answer that is there is not thrown away: there may
-    /// be less room than it takes.
+    /// Charges `data` to the quota until it is dropped. This may exceed the quota, because a
+    /// response that is already complete is never discarded.
     pub fn count(&self, data: Bytes) -> Bytes {
         if data.len() <= SMALL { data } else { self.begin().keep(data) }
     }
 
-    /// Holds a value that was read, until it is dropped. `None`: there is no room for it now.
+    /// Charges a value that was read to the quota until it is dropped. Returns `None` if the quota
+    /// is exhausted.
     pub fn hold(&self, value: Bytes) -> Option<Bytes> {
         if value.len() <= SMALL {
             return Some(value);
@@ -153,7 +156,7 @@ impl MemoryQuota {
         connections.iter().for_each(|connection| connection.end_if_stuck());
     }
 
-    /// Tells those whose turn it is.
+    /// Sends the granted reservations to their waiters.
     fn grant(&self, mut shared: MutexGuard<'_, Shared>, granted: Vec<(u64, usize)>) {
         let told: Vec<_> = granted
             .into_iter()
@@ -162,7 +165,7 @@ impl MemoryQuota {
                 (shared.waiting.remove(&id), held)
             })
             .collect();
-        // What nobody takes is given back, which needs the lock.
+        // Unlock first: an undelivered reservation is dropped, and releasing it takes the lock.
         drop(shared);
         for (turn, held) in told {
             let _ = turn.map(|turn| turn.send(held));
@@ -170,15 +173,15 @@ impl MemoryQuota {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        // Nothing panics between two changes that belong together.
+        // Poisoning is harmless, because no panic can leave the state partially updated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A place in the queue.
+/// A guard that removes a waiter from the queue if it is cancelled.
 struct QueueSlot<'a> {
     quota: &'a MemoryQuota,
-    /// `None`: the room has been granted.
+    /// The waiter's queue ID, or `None` once the memory has been granted.
     id: Option<u64>,
 }
 
@@ -193,13 +196,13 @@ impl Drop for QueueSlot<'_> {
 }
 
 impl Held {
-    /// From now on the answer has `bytes` in all, or more if it had more. Returns whether there is room.
+    /// Grows the reservation to at least `bytes` in total. Returns false if the quota is exhausted.
     pub fn grow(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes.max(SMALL) {
             return true;
         }
         let mut shared = self.quota.shared();
-        // Some more at once: it is asked for at every pair.
+        // Try to reserve 25% extra, since this is called for every key-value pair.
         let spare = (bytes + bytes / 4).min(shared.budget.max());
         let granted = [spare, bytes]
             .into_iter()
@@ -208,7 +211,8 @@ impl Held {
         granted.is_some()
     }
 
-    /// Holds `data`, and nothing else, until they are dropped. It may be more than was held before.
+    /// Resizes the reservation to the length of `data`, even if that exceeds the quota, and holds
+    /// it until `data` is dropped.
     pub fn keep(mut self, data: Bytes) -> Bytes {
         let bytes = if data.len() <= SMALL { 0 } else { data.len() };
         self.quota.shared().budget.take(bytes);
@@ -220,12 +224,12 @@ impl Held {
         self.until_gone(data)
     }
 
-    /// Bytes that are held.
+    /// Returns the number of reserved bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Has all that is held given back when `data` are dropped, which are a part of the answer.
+    /// Holds the entire reservation until `data`, a part of the response, is dropped.
     pub fn keep_with(self, data: Bytes) -> Bytes {
         if self.bytes == 0 { data } else { self.until_gone(data) }
     }
@@ -270,24 +274,25 @@ impl AsRef<[u8]> for Kept {
     }
 }
 
-/// The memory of an answer that is being made. Clones are the same.
+/// A shared reservation that grows while a response is being built. Clones share the reservation.
 #[derive(Clone, Debug)]
 pub struct Growth(Arc<Mutex<Growing>>);
 
 #[derive(Debug)]
 struct Growing {
     held: Held,
-    /// Bytes for which there was no room.
+    /// The requested size, if the last attempt to grow failed.
     lacks: Option<usize>,
 }
 
 impl Growth {
-    /// An answer that begins with what is held.
+    /// Wraps an existing reservation.
     pub fn new(held: Held) -> Growth {
         Growth(Arc::new(Mutex::new(Growing { held, lacks: None })))
     }
 
-    /// The answer has `bytes` in all. Returns whether there is room; else it is to be given up.
+    /// Grows the reservation to `bytes` in total. Returns false if the quota is exhausted, in which
+    /// case the caller must abandon the response.
     pub fn grow(&self, bytes: usize) -> bool {
         let mut growing = self.growing();
         let has_room = growing.held.grow(bytes);
@@ -295,18 +300,18 @@ impl Growth {
         has_room
     }
 
-    /// [`grow`](Growth::grow), for a meter.
+    /// Returns [`grow`](SharedReservation::grow) as a closure, for use by a read meter.
     pub fn room(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
         let growth = self.clone();
         move |bytes| growth.grow(bytes)
     }
 
-    /// Bytes for which there was no room.
+    /// Returns the requested size if the last attempt to grow failed.
     pub fn lacks(&self) -> Option<usize> {
         self.growing().lacks
     }
 
-    /// What is held, for an answer that is complete.
+    /// Takes the reservation once the response is complete, leaving an empty one behind.
     pub fn end(&self) -> Held {
         let mut growing = self.growing();
         let nothing = growing.held.quota.begin();
@@ -320,14 +325,13 @@ impl Growth {
 
 fn too_large(bytes_max: usize) -> Error {
     Error::InvalidRequest(format!(
-        "the answer needs more than the {bytes_max} bytes of memory that all answers have together \
-         (server.end-point-memory-quota): ask for less at once"
+        "response exceeds the total response memory quota of {bytes_max} bytes (server.end-point-memory-quota): request less data at a time"
     ))
 }
 
-/// What is said to a request that has waited in vain.
+/// Returns the error for a request that timed out waiting for response memory.
 pub fn busy() -> Error {
-    let reason = "other answers hold all memory that there is for them".to_owned();
+    let reason = "response memory quota is exhausted".to_owned();
     RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
 }
 
@@ -370,12 +374,12 @@ mod tests {
             assert!(gives_up.as_mut().poll(&mut cx).is_pending());
         }
         drop(gone);
-        let Poll::Ready(Ok(held)) = waits.as_mut().poll(&mut cx) else { panic!("there is room") };
-        assert_eq!(quota.held(), 100 * KIB, "it may need more than it had");
+        let Poll::Ready(Ok(held)) = waits.as_mut().poll(&mut cx) else { panic!("memory should have been granted") };
+        assert_eq!(quota.held(), 100 * KIB, "a retry should reserve twice the size");
         drop(held);
         assert_eq!(quota.held(), 0);
         let Poll::Ready(Err(refused)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {
-            panic!("there never is room")
+            panic!("a response larger than the quota should be rejected")
         };
         assert!(matches!(refused, Error::InvalidRequest(_)), "{refused:?}");
     }

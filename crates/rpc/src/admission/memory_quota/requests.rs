@@ -1,10 +1,12 @@
-//! Memory of requests, from before they are read until they are answered.
+//! Memory quotas for requests. A request is charged from before it is read until its response is
+//! sent.
 //!
-//! Most are small beside what there is for all, and have it together. Of the others there is one at a time, whatever its size: so
-//! one that comes slowly holds up only its like.
+//! Large requests of up to a quarter of the quota share it. Requests above that size are admitted
+//! one at a time, whatever their size, so a slow upload only delays other oversized requests.
 //!
-//! Requests of medium size have a quota of their own, so that they never queue behind large ones. Each connection may also have
-//! one of them beyond that quota: a client that floods the store, or stands still, does not stop the others.
+//! Medium-sized requests have their own quota and never queue behind large ones. Each connection
+//! may also have one medium-sized request in flight beyond that quota. A client that floods the
+//! store or stalls therefore cannot block other clients.
 
 use std::sync::Arc;
 
@@ -13,8 +15,8 @@ use types::limits;
 
 use super::{Connection, MemoryQuota, resident};
 
-/// Has requests wait for their part of `bytes_max`, and for as much again in decoded form. Unary calls that wait may take
-/// `backlog_bytes`.
+/// Creates the admission control for requests. Received requests share `bytes_max` bytes, and their
+/// decoded forms share another `bytes_max`. Queued unary calls may buffer up to `backlog_bytes`.
 pub fn entering(bytes_max: usize, backlog_bytes: usize, answers: MemoryQuota) -> Entering {
     let quotas = Arc::new(Quotas::new(bytes_max, answers));
     let backlog = Backlog::new(backlog_bytes, limits::GRPC_REQUEST_WINDOW_BYTES as usize);
@@ -23,11 +25,13 @@ pub fn entering(bytes_max: usize, backlog_bytes: usize, answers: MemoryQuota) ->
 
 struct Quotas {
     bytes_max: usize,
-    /// For large requests that share the memory, and for those that have it alone.
+    /// Two quotas: one that large requests share, and one that admits oversized requests one at a
+    /// time.
     received: [MemoryQuota; 2],
     decoded: [MemoryQuota; 2],
     medium: MemoryQuota,
-    /// Knows the clients that take no answers: their streams stand still, and hold the room of their requests.
+    /// Used to find and close connections whose clients do not read responses. Their stalled
+    /// streams also hold request memory.
     answers: MemoryQuota,
 }
 
@@ -54,7 +58,7 @@ impl Quotas {
         let quota = if bytes <= self.bytes_max / 4 { together } else { alone };
         let room = quota.reserve(bytes, &self.answers).await;
         resident::pace(bytes).await;
-        // To read it, and to do what it says, takes long.
+        // Reading and processing a large request is slow, so move to the large-request pool.
         runtime::aside::turn().await;
         Box::new(room)
     }

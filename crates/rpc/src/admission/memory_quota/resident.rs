@@ -1,43 +1,47 @@
-//! Resident memory of the process, and what waits or is refused while little of it is left.
+//! Delays large requests and rejects bulk splits when the resident set size (RSS) of the process is
+//! near its limit.
 //!
-//! A large write takes memory after its answer, too: on its way into tables, and in the merge that follows. No quota sees that. So
-//! the next large request gives this work time to end before it adds its own memory.
+//! A large write keeps using memory after its response is sent, while it is flushed to SSTs and
+//! then compacted. No quota accounts for that memory. The next large request therefore pauses to
+//! let this work finish before it allocates more.
 
 use std::{sync::OnceLock, time::Duration};
 
 use config::ByteSize;
 
-/// What the largest request and a merge of large values take together.
+/// The memory needed for the largest request plus a compaction of large values.
 const HEADROOM: ByteSize = ByteSize::mib(96);
 
-/// How long a request waits before it looks again.
+/// How long a request sleeps before it checks the RSS again.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// A request pauses at most once for so many of its bytes: memory that is in use for good slows it down, and never stops it.
+/// A request pauses at most once per this many bytes of its size. Permanently high memory usage
+/// thus slows requests down but never blocks them.
 const BYTES_PER_PAUSE: usize = 256 << 10;
 
-/// What a region takes in a store and in a scheduler, which may share the process.
+/// The memory used per region by a store and a scheduler together, since they may share a process.
 const REGION_BYTES: u64 = 8 << 10;
 
-/// Splits into no more regions are never refused: those of regions that have grown are among them.
+/// Splits into at most this many regions are always allowed. This covers size-based splits.
 const FEW_REGIONS: usize = 64;
 
 static LIMIT: OnceLock<ByteSize> = OnceLock::new();
 
-/// Says that this process as a whole has to stay within `limit`. A program that embeds a store does not call this, since its own
-/// memory would count. The first call holds.
+/// Sets the RSS limit for the whole process. Only the first call has an effect. An application that
+/// embeds a store should not call this, since its own memory would count against the limit.
 pub fn limit_resident(limit: ByteSize) {
     LIMIT.get_or_init(|| limit);
 }
 
-/// Bytes of this process that lie in memory, if the system tells.
+/// Returns the RSS of this process in bytes, or `None` if the OS does not report it.
 pub fn resident_bytes() -> Option<u64> {
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = statm.split_ascii_whitespace().nth(1)?.parse().ok()?;
     pages.checked_mul(u64::try_from(rustix::param::page_size()).ok()?)
 }
 
-/// Whether the process has memory for `count` more regions. Unlike a request they keep it, so headroom has to stay.
+/// Returns whether the process has enough memory for `count` more regions. Unlike requests, regions
+/// hold their memory indefinitely, so they must not use up the headroom.
 pub fn has_room_for_regions(count: usize) -> bool {
     let known = LIMIT.get().zip(resident_bytes());
     known.is_none_or(|(limit, taken)| regions_fit(count, taken, *limit))
@@ -48,7 +52,7 @@ fn regions_fit(count: usize, taken: u64, limit: ByteSize) -> bool {
     count <= FEW_REGIONS || taken + count as u64 * REGION_BYTES + headroom.0 <= limit.0
 }
 
-/// Holds back a request of `bytes` while the process is near its limit.
+/// Delays a request of size `bytes` while the process is near its RSS limit.
 pub(super) async fn pace(bytes: usize) {
     let Some(limit) = LIMIT.get() else { return };
     pause_while(bytes, || resident_bytes().is_some_and(|taken| limit.0 < taken + HEADROOM.0)).await;

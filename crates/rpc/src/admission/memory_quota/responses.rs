@@ -1,7 +1,8 @@
-//! Answers that are ready and have not left, by the connection that they leave on.
+//! Tracks the unsent responses of each connection.
 //!
-//! They hold memory that others may wait for. A client that stands still, or never looks at its answers, would hold all of it for
-//! as long as it likes, so its connection is ended: it learns that as it would learn of a broken network.
+//! Unsent responses hold memory that other requests may be waiting for. A client that stalls or
+//! never reads its responses could hold the entire quota indefinitely, so its connection is closed.
+//! To the client this looks like a network failure.
 
 use std::{
     future::Future,
@@ -21,27 +22,27 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a client may take nothing while others wait for the memory of its answers. A program that collects its garbage is back
-/// before that.
+/// How long a client may go without reading while other requests wait for the memory of its
+/// responses. This is long enough to outlast a GC pause in the client.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
-    /// The connection whose requests are being answered.
+    /// The connection that the current task is serving.
     static CONNECTION: Arc<Connection>;
 }
 
-/// What waits to leave on a connection.
+/// The memory accounting state of one connection.
 #[derive(Debug)]
 pub struct Connection {
     began: Instant,
-    /// When the client last took something, or had nothing to take, in milliseconds since then.
+    /// When the client last read data or had nothing to read, in milliseconds since `start`.
     moved_ms: AtomicU64,
-    /// Bytes of answers that are ready.
+    /// The total size of the unsent responses, in bytes.
     waiting: AtomicUsize,
-    /// Whether the budget knows it.
+    /// Whether the connection has been registered with the quota.
     is_known: AtomicBool,
     end: Notify,
-    /// Room for one request of medium size.
+    /// A permit for one medium-sized request outside the shared quota.
     own_room: Arc<Semaphore>,
 }
 
@@ -58,17 +59,19 @@ impl Connection {
         })
     }
 
-    /// That of the request which is being answered, if it came by one.
+    /// Returns the connection of the current request, if the request arrived on one.
     pub(super) fn current() -> Option<Arc<Connection>> {
         CONNECTION.try_with(Arc::clone).ok()
     }
 
-    /// Waits for the room that the current connection has for itself. `None`: there is no such connection.
+    /// Waits for the current connection's dedicated permit. Returns `None` if the task is not
+    /// serving a connection.
     pub(super) async fn own_room() -> Option<OwnedSemaphorePermit> {
         Arc::clone(&Connection::current()?.own_room).acquire_owned().await.ok()
     }
 
-    /// Serves it, until that is over or its memory is needed: then `None`.
+    /// Runs `served` as this connection's task. Returns `None` if the connection was closed to
+    /// reclaim its memory.
     pub async fn serve<F: Future>(self: Arc<Self>, served: F) -> Option<F::Output> {
         let own = Arc::clone(&self);
         let served = async move {
@@ -80,7 +83,7 @@ impl Connection {
         CONNECTION.scope(self, served).await
     }
 
-    /// Ends it if its client takes nothing.
+    /// Closes the connection if it has unsent responses and the client has stopped reading.
     pub(super) fn end_if_stuck(&self) {
         let moved = Duration::from_millis(self.moved_ms.load(Ordering::Relaxed));
         let is_stuck = PATIENCE <= self.began.elapsed().saturating_sub(moved);
@@ -95,7 +98,7 @@ impl Connection {
     }
 }
 
-/// A part of an answer that waits to leave.
+/// A guard that counts part of a response as unsent until it is dropped.
 #[derive(Debug)]
 pub(super) struct Leaving {
     connection: Arc<Connection>,
@@ -103,7 +106,8 @@ pub(super) struct Leaving {
 }
 
 impl Leaving {
-    /// Also returns whether nobody has heard of the connection yet.
+    /// Adds `bytes` to the connection's unsent total. Also returns whether the caller must register
+    /// the connection with the quota.
     pub(super) fn new(connection: Arc<Connection>, bytes: usize) -> (Leaving, bool) {
         if connection.waiting.fetch_add(bytes, Ordering::Relaxed) == 0 {
             connection.moves();
@@ -119,7 +123,7 @@ impl Drop for Leaving {
     }
 }
 
-/// The socket of a connection, which notes when the client takes something.
+/// A socket wrapper that records progress on the connection whenever a write succeeds.
 #[derive(Debug)]
 pub(crate) struct Watched<S> {
     pub stream: S,
@@ -208,7 +212,7 @@ mod tests {
         };
         let (stuck, slow, waited) = tokio::join!(stuck, slow, waits);
         assert!(stuck.0.is_none() && stuck.1 < 10, "{stuck:?}");
-        assert_eq!(slow, (Some(()), 30), "a slow client is not a dead one");
+        assert_eq!(slow, (Some(()), 30), "a slow client must not be disconnected");
         assert!(waited < Duration::from_secs(10), "{waited:?}");
     }
 }
