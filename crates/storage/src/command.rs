@@ -1,78 +1,81 @@
-//! Commands: what a write asks of the data, checked and in stored form.
+//! Commands, which are validated writes with keys and values in their stored encoding.
 //!
-//! A command is what a log entry holds: its effect depends on it and on the state before it, never on the clock
-//! or the configuration of the store that applies it. Therefore a compare-and-swap carries the proposer's clock.
+//! Each command is stored in a Raft log entry. Its effect must depend only on the command and the
+//! preceding state, never on the clock or configuration of the store that applies it. This is why a
+//! compare-and-swap carries the proposer's time.
 
 use types::{Bytes, Cf, Modify, Region, TimeStamp};
 
-/// A write, ready to be proposed. All of it takes effect, or nothing.
+/// A write that is ready to be proposed. It is applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// One change, whatever is there.
+    /// A single unconditional modification.
     Change(Modify),
-    /// Several, in order.
+    /// Several unconditional modifications, applied in order.
     Changes(Vec<Modify>),
-    /// Removes versions that nobody needs who reads at or above a safe point. Reads below it are refused from then on.
+    /// Deletes MVCC versions that no read at or above a GC safe point needs. Reads below the safe
+    /// point are rejected from then on.
     Collect {
-        /// The safe point.
+        /// The GC safe point.
         safe_point: TimeStamp,
-        /// Removals, in order.
+        /// The deletions, applied in order.
         changes: Vec<Modify>,
     },
-    /// A change that depends on what is there.
+    /// A modification that is conditional on the current value.
     CompareAndSwap(CompareAndSwap),
-    /// Removes those keys whose values have expired.
+    /// Deletes those of the given keys that are still expired at apply time.
     RemoveExpired {
-        /// The proposer's clock.
+        /// The proposer's wall clock time, in Unix milliseconds.
         now_ms: u64,
-        /// Stored keys.
+        /// The candidate keys, in stored encoding.
         keys: Vec<(Cf, Bytes)>,
     },
 }
 
-/// "If the value is this, make it that."
+/// Replaces or deletes a value if it equals the expected value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CompareAndSwap {
     pub(crate) cf: Cf,
-    /// The stored key.
+    /// The key, in stored encoding.
     pub(crate) key: Bytes,
-    /// The user's value that must be there; `None`: no value.
+    /// The expected user value, or `None` if the key must not exist.
     pub(crate) expected: Option<Bytes>,
-    /// The stored value to put; `None` to delete.
+    /// The new value in stored encoding, or `None` to delete the key.
     pub(crate) new: Option<Bytes>,
-    /// The proposer's clock: a value that has expired then is not there.
+    /// The proposer's wall clock time. A value that has expired by this time counts as absent.
     pub(crate) now_ms: u64,
 }
 
-/// What came of a command.
+/// The result of a command or read index request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// It took effect.
+    /// The command was applied.
     Done,
     /// The compare-and-swap was evaluated.
     Swapped(Swapped),
-    /// So many expired keys were removed.
+    /// The number of expired keys that were deleted.
     Removed(u64),
-    /// The region was changed, to these.
+    /// The regions that resulted from an admin command, such as a split.
     Changed(Vec<Region>),
-    /// Nothing was written: a read may look at the data now.
+    /// A read index request was granted, so the read may take its snapshot.
     Readable {
-        /// Nothing of a later term may be shown.
+        /// The term in which the read was granted. The read must not see data from a later term.
         term: u64,
     },
 }
 
-/// What a compare-and-swap found and did.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Swapped {
-    /// Whether the value was the expected one, and thereby replaced.
+    /// Whether the value matched the expected value and was replaced.
     pub succeeded: bool,
-    /// The value before; `None` if there was none.
+    /// The previous value, or `None` if the key did not exist.
     pub previous: Option<Bytes>,
 }
 
 impl Command {
-    /// Bytes of keys and values, for the limit of a log entry.
+    /// Returns the total size of the keys and values, which is checked against the Raft entry size
+    /// limit.
     pub(crate) fn size(&self) -> usize {
         let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         match self {
@@ -85,8 +88,8 @@ impl Command {
         }
     }
 
-    /// The smallest and the largest stored key that it concerns. Of ranges that are deleted only their beginnings count:
-    /// they were compared with the region as a whole.
+    /// Returns the smallest and largest stored key that the command touches. For a range deletion
+    /// only the start key counts, since the whole range was already checked against the region.
     pub(crate) fn key_bounds(&self) -> Option<(Bytes, Bytes)> {
         let of = |change: &Modify| match change {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => key.clone(),
@@ -102,7 +105,8 @@ impl Command {
         }
     }
 
-    /// Whether all it does is to remove something: a disk with little room has enough for that.
+    /// Returns whether the command only deletes data. Such commands are allowed on an almost full
+    /// disk.
     pub(crate) fn frees(&self) -> bool {
         let removes = |change: &Modify| !matches!(change, Modify::Put { .. });
         match self {

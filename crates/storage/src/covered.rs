@@ -1,18 +1,18 @@
-//! Which keys somebody has been through.
+//! Tracks which key ranges a pass over the data has already visited.
 
 use std::collections::BTreeMap;
 
 use types::{Bytes, KeyRange};
 
-/// A set of ranges.
+/// A set of disjoint key ranges.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Covered {
-    /// Their ends by their starts; they neither overlap nor touch.
+    /// Maps each range's start key to its end key. Ranges neither overlap nor touch.
     ranges: BTreeMap<Bytes, Bytes>,
 }
 
 impl Covered {
-    /// Adds a range.
+    /// Adds a range, merging it with any overlapping or adjacent ranges.
     pub(crate) fn add(&mut self, range: KeyRange) {
         if range.is_empty() {
             return;
@@ -35,7 +35,7 @@ impl Covered {
         self.ranges.insert(start, end);
     }
 
-    /// The first part of a range that is not in the set.
+    /// Returns the first subrange of `range` that is not in the set.
     pub(crate) fn first_gap(&self, range: &KeyRange) -> Option<KeyRange> {
         let mut start = range.start.clone();
         if let Some((_, until)) = self.ranges.range(..=start.clone()).next_back() {

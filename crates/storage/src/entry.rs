@@ -1,7 +1,9 @@
-//! A command as it lies in a log entry: `version u8 | kind u8 | fields`. docs/formats.md describes every byte.
+//! The encoding of a command in a Raft log entry: `version u8 | kind u8 | fields`. See
+//! docs/formats.md for the full format.
 //!
-//! Integers are big-endian, strings have their length before them (`types::codec`). Every replica decodes the same
-//! bytes; a version or kind that is not known stops the store, since it could not stay equal to the others.
+//! Integers are big-endian and byte strings are length-prefixed (`types::codec`). All replicas
+//! decode the same bytes. An unknown version or kind stops the store, since skipping the command
+//! would make the replica diverge.
 
 use types::{
     Bytes, Cf, KeyRange, Modify, TimeStamp,
@@ -22,7 +24,7 @@ const COLLECT: u8 = 6;
 
 const NEWER: DecodeError = DecodeError::NewerKind("a command");
 
-/// The bytes of a command.
+/// Encodes a command.
 pub(crate) fn encode(command: &Command) -> Bytes {
     let mut writer = Writer::with_capacity(encoded_len(command));
     writer.u8(VERSION);
@@ -55,7 +57,7 @@ pub(crate) fn encode(command: &Command) -> Bytes {
     writer.finish().into()
 }
 
-/// Bytes that [`encode`] writes; for a conditional command, about.
+/// Returns the length of [`encode`]'s output. It is only an estimate for a compare-and-swap.
 fn encoded_len(command: &Command) -> usize {
     let of_change = |change: &Modify| match change {
         Modify::Delete { .. } => 6 + change.size(),
@@ -70,7 +72,7 @@ fn encoded_len(command: &Command) -> usize {
     }
 }
 
-/// Reads what [`encode`] wrote. Keys and values are slices of `bytes`.
+/// Decodes a command written by [`encode`]. Keys and values are zero-copy slices of `bytes`.
 pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     let mut reader = Reader::new(bytes);
     let version = reader.u8()?;
@@ -119,7 +121,8 @@ fn put_change(writer: &mut Writer, change: &Modify) {
 
 fn get_changes(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Vec<Modify>, DecodeError> {
     let count = reader.u32()?;
-    // Each has its kind, its family and the length of its key.
+    // Cap the allocation. Each change takes at least 6 bytes: its kind, column family and key
+    // length.
     let mut changes = Vec::with_capacity((count as usize).min(reader.remaining() / 6));
     for _ in 0..count {
         let kind = reader.u8()?;
@@ -129,7 +132,7 @@ fn get_changes(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Vec<Modify>, De
 }
 
 fn get_change(kind: u8, bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Modify, DecodeError> {
-    // Nobody knows what its fields are.
+    // Check the kind first, since an unknown kind may have different fields.
     if DELETE_RANGE < kind {
         return Err(NEWER);
     }
@@ -165,12 +168,12 @@ fn get_option(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Option<Bytes>, D
     match reader.u8()? {
         0 => Ok(None),
         1 => get_slice(bytes, reader).map(Some),
-        _ => Err(DecodeError::Invalid("mark of an optional value")),
+        _ => Err(DecodeError::Invalid("optional value tag")),
     }
 }
 
 fn count(number: usize) -> u32 {
-    u32::try_from(number).expect("an entry is smaller than 4 GiB")
+    u32::try_from(number).expect("entry item count should fit in a u32")
 }
 
 #[cfg(test)]
@@ -217,7 +220,7 @@ mod tests {
             assert!(is_conditional || encoded.len() == encoded_len(&command), "{command:?}");
             assert_eq!(decode(&encoded), Ok(command));
             for cut in 0..encoded.len() {
-                assert!(decode(&encoded.slice(..cut)).is_err(), "cut at {cut}");
+                assert!(decode(&encoded.slice(..cut)).is_err(), "entry truncated to {cut} bytes should not decode");
             }
         }
     }

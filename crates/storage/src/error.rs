@@ -1,87 +1,87 @@
-//! Why a command was not carried out.
+//! Errors returned by the storage layer.
 
 use types::{ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionError};
 
-/// The result of a command.
+/// The result of a storage operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a command was not carried out. Services turn it into the wire's errors in one place
-/// (`server::errors`): region errors travel in `region_error`, the rest as text with its code.
+/// A storage error. The RPC services convert it to a wire error in one place (`store-server`).
+/// Region errors are sent in `region_error`, and all other errors as text with an error code.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The request was routed wrongly, or the store is busy.
+    /// The request was misrouted, or the store is busy.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// The cluster holds the other kind of data (API mode v1).
-    #[error("this cluster holds {held} data; the request is for {wanted} data")]
+    /// An API v1 cluster is pinned to the other key mode (raw or transactional).
+    #[error("this cluster holds {held} data and cannot serve {wanted} requests")]
     KeyModeConflict {
-        /// What the first write latched.
+        /// The key mode that the cluster's first write pinned.
         held: KeyMode,
-        /// What this request is.
+        /// The key mode of the request.
         wanted: KeyMode,
     },
-    /// The key mode could not be latched at the scheduler; nothing was written.
-    #[error("cannot agree with the scheduler on the kind of data: {reason}")]
+    /// The key mode could not be pinned at the scheduler. Nothing was written.
+    #[error("cannot pin the key mode (raw or transactional) at the scheduler: {reason}")]
     KeyModeUnavailable {
-        /// What happened.
+        /// Why the scheduler request failed.
         reason: String,
     },
-    /// The client has known another cluster at this address.
-    #[error("this is cluster {actual}, the request is for cluster {request}")]
+    /// The request is for a different cluster, such as one that previously ran at this address.
+    #[error("cluster id mismatch: the request is for cluster {request}, but this store belongs to cluster {actual}")]
     ClusterMismatch {
-        /// The cluster in the request.
+        /// The cluster ID in the request.
         request: ClusterId,
-        /// This cluster.
+        /// The ID of this store's cluster.
         actual: ClusterId,
     },
-    /// The request's API version does not fit the cluster's mode.
-    #[error("the cluster has storage.api = \"{mode}\", the request has API version {request:?}")]
+    /// The request's API version is incompatible with the cluster's API mode.
+    #[error("API version mismatch: the request uses {request:?}, but the cluster has storage.api = \"{mode}\"")]
     ApiVersionMismatch {
-        /// The cluster's mode.
+        /// The cluster's API mode.
         mode: ApiMode,
-        /// The request's version.
+        /// The request's API version.
         request: ApiVersion,
     },
-    /// An API V2 key without a keyspace prefix of the right kind.
+    /// A key in an API v2 cluster lacks the required keyspace prefix.
     #[error("key {key} has no {kind} keyspace prefix")]
     KeyspacePrefix {
-        /// The key, as shown to people.
+        /// The key, formatted for display.
         key: String,
-        /// Raw (`r`) or transactional (`x`).
+        /// The required kind of prefix: raw (`r`) or transactional (`x`).
         kind: KeyMode,
     },
-    /// A time to live in API mode v1.
-    #[error("time to live is not enabled: the cluster has storage.api = \"v1\"")]
+    /// A request used a TTL in API mode v1, which does not support TTLs.
+    #[error("TTL is not enabled: the cluster has storage.api = \"v1\"")]
     TtlNotEnabled,
-    /// Neither default, lock nor write.
+    /// The column family is not `default`, `lock` or `write`.
     #[error("unknown column family \"{0}\"")]
     UnknownColumnFamily(String),
-    /// Longer than [`types::limits::KEY_BYTES_MAX`].
-    #[error("a key has {size} bytes, at most {} are allowed", types::limits::KEY_BYTES_MAX)]
+    /// A key is longer than [`types::limits::KEY_BYTES_MAX`].
+    #[error("key is too large: {size} bytes, the limit is {}", types::limits::KEY_BYTES_MAX)]
     KeyTooLarge {
-        /// Its bytes.
+        /// The key size in bytes.
         size: usize,
     },
-    /// Larger than [`types::limits::VALUE_BYTES_MAX`].
-    #[error("a value has {size} bytes, at most {} are allowed", types::limits::VALUE_BYTES_MAX)]
+    /// A value is larger than [`types::limits::VALUE_BYTES_MAX`].
+    #[error("value is too large: {size} bytes, the limit is {}", types::limits::VALUE_BYTES_MAX)]
     ValueTooLarge {
-        /// Its bytes.
+        /// The value size in bytes.
         size: usize,
     },
-    /// A field is missing or contradicts another.
+    /// A request field is missing or conflicts with another field.
     #[error("{0}")]
     InvalidRequest(String),
-    /// The lease of the region's leader has run out: the read needs a view for which the leader was asked
-    /// ([`crate::Storage::view_by_index`]). Never an answer.
-    #[error("the leader has to ask whether it still leads")]
+    /// The read is not covered by a leader lease, and must be retried with a read index
+    /// ([`crate::Storage::view_by_index`]). This error is never sent to clients.
+    #[error("leader lease expired: the read requires a read index")]
     LeaseLapsed,
-    /// The engine refused or failed.
+    /// The storage engine failed or rejected the operation.
     #[error(transparent)]
     Engine(#[from] engine::Error),
 }
 
 impl Error {
-    /// What the caller does next.
+    /// Returns the error class, which tells the caller how to react.
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Region(error) => error.class(),
@@ -99,7 +99,7 @@ impl Error {
         }
     }
 
-    /// The row of the catalogue.
+    /// Returns the error's code in the error catalogue.
     pub fn code(&self) -> Code {
         match self {
             Error::Region(error) => error.code(),

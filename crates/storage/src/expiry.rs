@@ -1,47 +1,49 @@
-//! Finds keys whose values have expired, a piece at a time.
+//! Scans for expired raw keys in bounded batches.
 //!
-//! Reads hide expired values by themselves; this makes them go away. A pass only *finds*: what it finds is removed by
-//! a command that looks again when it is applied (`command.rs`), never by a filter of one replica, so that replicas
-//! stay equal byte for byte and a key that was written again in the meantime stays.
+//! Reads already hide expired values, so this only serves to reclaim space. The scan finds
+//! candidates, and a replicated command checks them again at apply time before it deletes them
+//! (`command.rs`). Unlike a per-replica compaction filter, this keeps replicas byte-identical and
+//! preserves keys that were rewritten after the scan.
 
 use engine::Snapshot;
 use types::{Bytes, Cf, KeyRange};
 
 use crate::{layout::Layout, value};
 
-/// Bytes of keys that one command removes.
+/// The scan stops once it has collected this many key bytes for one command.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
 
-/// Where a pass goes on: the first key that was not looked at.
+/// The position at which a scan resumes, which is the first key not yet examined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
     cf: Cf,
     key: Bytes,
 }
 
-/// What a piece of a pass found.
+/// The result of one scan batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// Keys that may be removed.
+    /// The expired keys, which are candidates for deletion.
     pub(crate) expired: Vec<(Cf, Bytes)>,
-    /// Keys looked at.
+    /// The number of keys examined.
     pub(crate) examined: usize,
-    /// Where to go on; `None` at the end of the data.
+    /// Where to resume, or `None` if the scan has reached the end of the range.
     pub(crate) next: Option<Cursor>,
 }
 
-/// What a call of [`crate::Storage::sweep_expired`] did.
+/// The result of a call to [`crate::Storage::sweep_expired`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sweep {
-    /// Keys looked at.
+    /// The number of keys examined.
     pub examined: u64,
-    /// Expired keys removed.
+    /// The number of expired keys deleted.
     pub removed: u64,
-    /// Whether the pass has come to the end of the data; the next call begins a new one.
+    /// Whether the sweep reached the end of the data. If so, the next call starts over.
     pub finished: bool,
 }
 
-/// Looks at up to `keys_max` raw keys `within` a region, from `cursor` on, over all column families.
+/// Examines up to `keys_max` raw keys in the range `within`, across all column families and
+/// starting at `cursor`.
 pub(crate) fn find(
     layout: Layout,
     snapshot: &dyn Snapshot,

@@ -1,8 +1,11 @@
-//! Who a store is and which regions it holds, as it lies in [`Family::Meta`].
+//! A store's identity and initial regions, persisted in [`Family::Meta`].
 //!
-//! Keys are `region id u64 | kind u8`. Region 0 does not exist; its keys hold what concerns the whole store. Values
-//! are records of `types::codec` (length, CRC32C, version); docs/formats.md describes every byte. First
-//! regions are written at epoch 1/1, without a log and an apply state: the store's first start adds these.
+//! Keys have the form `region id u64 | kind u8`. There is no region 0, so that ID is used for
+//! store-wide records. Values are `types::codec` records with a length, CRC32C and version. See
+//! docs/formats.md for the full format.
+//!
+//! The initial regions are written at epoch 1/1, without a Raft log or apply state. The store adds
+//! those on its first start.
 
 use engine::{Engine, Family, WriteBatch};
 use raftstore::state::{self, PeerState, RegionState, meta_key, payload, record};
@@ -14,48 +17,49 @@ use types::{
 
 use crate::Result;
 
-/// Kinds of store keys.
+/// The key kinds of store-wide records.
 const STORE_IDENT: u8 = 0x10;
 const KEY_MODE: u8 = 0x11;
 const STANDING: u8 = 0x12;
 
-/// The region id of the store's own keys.
+/// The pseudo region ID of store-wide records.
 const STORE: RegionId = RegionId(0);
 
-/// Who a store is. Written once, when its data directory is created.
+/// A store's identity. It is written once, when the data directory is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreIdent {
-    /// The cluster.
+    /// The ID of the cluster that the store belongs to.
     pub cluster_id: ClusterId,
-    /// The store.
+    /// The store's ID.
     pub store_id: StoreId,
-    /// `storage.api` of the cluster, fixed for good.
+    /// The cluster's API mode (`storage.api`), which never changes.
     pub api: ApiMode,
 }
 
-/// Everything that a store finds out about itself at start.
+/// The persisted state that a store loads at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Who it is.
+    /// The store's identity.
     pub ident: StoreIdent,
-    /// Its regions, tombstones included, in the order of their ids.
+    /// The store's regions in ID order, including tombstones.
     pub regions: Vec<RegionState>,
-    /// What this store remembers of the key-mode latch.
+    /// The cluster's pinned key mode, if this store has recorded it.
     pub key_mode: Option<KeyMode>,
 }
 
 impl Identity {
-    /// The regions that the store serves.
+    /// Returns the regions that the store serves, which are those in the `Normal` state.
     pub fn serving(&self) -> Vec<Region> {
         let serving = self.regions.iter().filter(|region| region.state == PeerState::Normal);
         serving.map(|state| state.region.clone()).collect()
     }
 }
 
-/// The ranges of the regions that a new cluster starts with, in the order of their keys; bounds in stored form.
+/// Returns the key ranges of a new cluster's initial regions, in key order and in stored encoding.
 ///
-/// v1 and v1ttl: one, everything. v2: five, split at the bounds of keyspace 0 (raw and transactional), since clients
-/// take the end of a region for the end of what they asked for.
+/// API modes v1 and v1ttl start with a single region. API mode v2 starts with five, split at the
+/// raw and transactional boundaries of keyspace 0. The splits are needed because clients treat the
+/// end of a region as the end of the requested range.
 pub fn bootstrap_ranges(api: ApiMode) -> Vec<KeyRange> {
     let splits: &[&[u8]] = match api {
         ApiMode::V1 | ApiMode::V1Ttl => &[],
@@ -67,7 +71,7 @@ pub fn bootstrap_ranges(api: ApiMode) -> Vec<KeyRange> {
     starts.zip(ends).map(|(start, end)| KeyRange { start, end }).collect()
 }
 
-/// Writes the identity and first regions of a new store in one batch, and syncs it.
+/// Writes the identity and initial regions of a new store in one batch, and fsyncs it.
 pub fn bootstrap(engine: &dyn Engine, ident: &StoreIdent, regions: &[Region]) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.put(Family::Meta, meta_key(STORE, STORE_IDENT), encode_ident(ident));
@@ -80,7 +84,7 @@ pub fn bootstrap(engine: &dyn Engine, ident: &StoreIdent, regions: &[Region]) ->
     Ok(())
 }
 
-/// Forgets first regions that nobody was told of, durably.
+/// Durably deletes initial regions that were never registered with the scheduler.
 pub fn forget_regions(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     let mut batch = WriteBatch::new();
     for region in regions {
@@ -91,7 +95,7 @@ pub fn forget_regions(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     Ok(())
 }
 
-/// Reads back what [`bootstrap`] and later changes wrote; `None` if nothing was ever bootstrapped.
+/// Loads the store's identity, regions and key mode. Returns `None` if [`bootstrap`] has never run.
 pub fn load(engine: &dyn Engine) -> Result<Option<Identity>> {
     let snapshot = engine.snapshot()?;
     let read_ident = state::read(&*snapshot, &meta_key(STORE, STORE_IDENT), decode_ident)?;
@@ -101,15 +105,15 @@ pub fn load(engine: &dyn Engine) -> Result<Option<Identity>> {
     Ok(Some(Identity { ident, regions, key_mode }))
 }
 
-/// The error of a store without an identity.
+/// Returns the error for a store that has no identity record.
 pub(crate) fn missing() -> crate::Error {
     crate::Error::Engine(engine::Error::Corrupt {
-        path: "store meta data".into(),
-        detail: "the store has no identity".to_owned(),
+        path: "store metadata".into(),
+        detail: "the store identity record is missing".to_owned(),
     })
 }
 
-/// What the store remembers of its standing with the scheduler; `None` before there was any.
+/// Loads the store's registration state, or returns `None` if none has been saved.
 pub fn load_standing(engine: &dyn Engine) -> Result<Option<Standing>> {
     let read = |bytes: &[u8]| {
         let mut reader = payload(bytes)?;
@@ -119,7 +123,7 @@ pub fn load_standing(engine: &dyn Engine) -> Result<Option<Standing>> {
     Ok(state::read(&*engine.snapshot()?, &meta_key(STORE, STANDING), read)?)
 }
 
-/// Remembers the store's standing, durably.
+/// Durably saves the store's registration state.
 pub fn save_standing(engine: &dyn Engine, standing: &Standing) -> Result<()> {
     let mut payload = Writer::new();
     standing.encode_into(&mut payload);
@@ -130,7 +134,7 @@ pub fn save_standing(engine: &dyn Engine, standing: &Standing) -> Result<()> {
     Ok(())
 }
 
-/// Adds the record of the key-mode latch to `batch`.
+/// Adds a record of the pinned key mode to `batch`.
 pub(crate) fn record_key_mode(batch: &mut WriteBatch, mode: KeyMode) {
     batch.put(Family::Meta, meta_key(STORE, KEY_MODE), encode_key_mode(mode));
 }
@@ -193,7 +197,7 @@ mod tests {
         }
     }
 
-    /// The payload of a record, which `types::codec` pins with its own golden bytes.
+    /// Returns a record's payload. `types::codec` has its own golden tests for the framing.
     fn golden(record: &[u8]) -> Vec<u8> {
         let (version, payload, read) = codec::get_record(record).unwrap();
         assert_eq!((version, read), (1, record.len()));
@@ -214,7 +218,7 @@ mod tests {
         );
         assert_eq!(golden(&encode_key_mode(KeyMode::Raw)), [1]);
         assert_eq!(golden(&encode_key_mode(KeyMode::Txn)), [2]);
-        // One whole record with its frame, byte by byte.
+        // Also check the length prefix of one record.
         assert_eq!(encode_key_mode(KeyMode::Raw)[..4], [0, 0, 0, 2]);
     }
 

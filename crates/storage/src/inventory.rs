@@ -1,4 +1,5 @@
-//! What a store knows of its cluster, for whoever has to find out what is left of it.
+//! Builds a store's inventory of replicas and high-water marks, which disaster recovery uses to
+//! determine what is left of a cluster.
 
 use engine::Engine;
 use raft_log::RaftLog;
@@ -6,16 +7,18 @@ use types::{Inventory, Seen};
 
 use crate::{Error, Result, identity, seen_on_disk, shell::to_engine};
 
-/// Everything that the disk of a store knows, which nobody uses.
+/// Reads the inventory of a stopped store from disk.
 ///
 /// # Errors
-/// The engine or the log failed, or is damaged; there is no store.
+///
+/// Returns an error if the engine or Raft log is unreadable or corrupt, or if the store has no
+/// identity.
 pub fn inventory_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Inventory> {
     let seen = seen_on_disk(engine, log)?;
     take(engine, log, seen)
 }
 
-/// The inventory of a store that has seen `seen`. It may be at work.
+/// Builds the inventory of a store with the high-water marks `seen`. The store may be running.
 pub(crate) fn take(engine: &dyn Engine, log: &RaftLog, seen: Seen) -> Result<Inventory> {
     let identity::StoreIdent { cluster_id, store_id, api } =
         identity::load(engine)?.ok_or_else(identity::missing)?.ident;

@@ -1,10 +1,14 @@
-//! The key-mode latch: the first write decides whether a v1 cluster holds raw or transactional data.
+//! Key mode pinning. The first write to an API v1 cluster decides whether it holds raw or
+//! transactional data.
 //!
-//! The truth is one compare-and-set at the scheduler ([`KeyModeLatch`]). A store asks before its first write and
-//! remembers the answer: in a cell, so that every later write pays one load, and in [`engine::Family::Meta`], so that
-//! a restart knows it without the scheduler. That record is written before the first write is proposed.
+//! The scheduler is the source of truth, and pins the mode with a compare-and-set
+//! ([`KeyModePinner`]). A store calls it before its first write. The store caches the result in an
+//! atomic, so that later writes only pay for one load. It also records the result in
+//! [`engine::Family::Meta`], so that a restart does not need the scheduler. This record is written
+//! before the first write is proposed.
 //!
-//! Reads never latch. Modes v1ttl and v2 have no latch: their keys tell the kinds apart.
+//! Reads never pin the mode. API modes v1ttl and v2 need no pinning: v1ttl only holds raw data, and
+//! v2 distinguishes the two kinds by key prefix.
 
 use std::{
     future::Future,
@@ -14,31 +18,34 @@ use std::{
 
 use types::KeyMode;
 
-/// A question to the scheduler under way: the mode that the cluster holds, or why it is not known.
+/// A pending request to pin the key mode. Resolves to the cluster's key mode, or to an error
+/// message.
 pub type Latching = Pin<Box<dyn Future<Output = Result<KeyMode, String>> + Send>>;
 
-/// Where a cluster keeps its key mode.
+/// Pins a cluster's key mode, normally by calling the scheduler.
 pub trait KeyModeLatch: Send + Sync {
-    /// Latches `wanted`, durably, if nothing is latched yet; answers what is latched then. Asking again is harmless.
+    /// Durably pins `wanted` unless a mode is already pinned, and returns the pinned mode. This is
+    /// idempotent.
     fn latch(&self, wanted: KeyMode) -> Latching;
 }
 
-/// What this store knows of the latch. Grows from nothing to a mode to a mode on disk, and never back.
+/// This store's cached copy of the key mode. It only moves forward, from unknown to known to
+/// recorded on disk.
 #[derive(Debug, Default)]
 pub(crate) struct KeyModeCell(AtomicU8);
 
 const RAW: u8 = 1;
 const TXN: u8 = 2;
-/// Set beside the mode once a record of it is written here.
+/// A flag that is set once the mode has been written to this store's engine.
 const RECORDED: u8 = 4;
 
 impl KeyModeCell {
-    /// What was found on disk at start.
+    /// Creates a cell from the mode that was found on disk at startup.
     pub(crate) fn recorded(mode: Option<KeyMode>) -> KeyModeCell {
         KeyModeCell(AtomicU8::new(mode.map_or(0, |mode| to_bits(mode) | RECORDED)))
     }
 
-    /// The mode, if it is known.
+    /// Returns the key mode, if it is known.
     pub(crate) fn get(&self) -> Option<KeyMode> {
         match self.0.load(Ordering::Acquire) & !RECORDED {
             RAW => Some(KeyMode::Raw),
@@ -47,18 +54,18 @@ impl KeyModeCell {
         }
     }
 
-    /// Whether a record of the mode is written in this store.
+    /// Returns whether the mode has been written to this store's engine.
     pub(crate) fn is_recorded(&self) -> bool {
         self.0.load(Ordering::Acquire) & RECORDED != 0
     }
 
-    /// Takes `mode` for the cluster's, unless another one is known already; returns the one that holds.
+    /// Sets the mode unless it is already known. Returns the mode that is now in effect.
     pub(crate) fn learn(&self, mode: KeyMode) -> KeyMode {
         let _ = self.0.compare_exchange(0, to_bits(mode), Ordering::AcqRel, Ordering::Acquire);
-        self.get().expect("a mode that was learnt stays")
+        self.get().expect("key mode should be set")
     }
 
-    /// Notes that a record of the mode is written in this store.
+    /// Marks the mode as written to this store's engine.
     pub(crate) fn note_recorded(&self) {
         self.0.fetch_or(RECORDED, Ordering::AcqRel);
     }

@@ -1,10 +1,11 @@
-//! Which keys a raw request may name in each API mode, and how they are stored.
+//! Validates request keys for each API mode, and converts them to and from their stored encoding.
 //!
-//! In v1 and v1ttl the stored key is the user's key. In v2 it is the memcomparable form of the user's key, which
-//! begins with `r` and three bytes of keyspace id; those keys form the *raw key space*, and no raw request leaves it,
-//! since the transactional keys of the same cluster lie beside it.
+//! In v1 and v1ttl, a raw key is stored as is. In v2, a raw key starts with `r` and a 3-byte
+//! keyspace ID, and is stored in memcomparable encoding. These keys form the *raw key space*. Raw
+//! requests are confined to it, because the same column families also hold transactional keys.
 //!
-//! No engine stores an empty key: it can't be written, and reads do not find it. In v2 it has no prefix, and is refused.
+//! Engines cannot store an empty key, so writing it fails and reading it finds nothing. In v2 it is
+//! always rejected, since it has no keyspace prefix.
 
 use std::borrow::Cow;
 
@@ -14,31 +15,32 @@ use crate::{Error, Result};
 
 /// The first byte of a raw key in v2.
 pub(crate) const RAW_PREFIX: u8 = b'r';
-/// The key after the last raw key in v2.
+/// The exclusive upper bound of raw keys in v2.
 const RAW_END: &[u8] = b"s";
-/// The first byte of a transactional key in v2, unless it is an old one.
+/// The first byte of a transactional key in v2, except for legacy TiDB keys.
 const TXN_PREFIX: u8 = b'x';
-/// The first byte and the keyspace id.
+/// The length of a v2 key prefix, which is a mode byte and a 3-byte keyspace ID.
 const KEYSPACE_PREFIX_BYTES: usize = 4;
 
-/// How the keys of a cluster lie in its stores.
+/// The key encoding rules of an API mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     api: ApiMode,
 }
 
 impl Layout {
-    /// The layout of a cluster of mode `api`.
+    /// Creates the layout for API mode `api`.
     pub(crate) fn new(api: ApiMode) -> Layout {
         Layout { api }
     }
 
-    /// The mode.
+    /// Returns the API mode.
     pub(crate) fn api(self) -> ApiMode {
         self.api
     }
 
-    /// Refuses requests of another API version. Clients of v1ttl may say V1, as they do to TiKV.
+    /// Rejects a raw request whose API version is incompatible with the cluster. As in TiKV, a
+    /// v1ttl cluster also accepts V1.
     pub(crate) fn check_version(self, request: ApiVersion) -> Result<()> {
         match (self.api, request) {
             (ApiMode::V1, ApiVersion::V1)
@@ -48,8 +50,9 @@ impl Layout {
         }
     }
 
-    /// Refuses transactional requests of another API version than the cluster's, and keys that it does not keep for
-    /// transactions. In v2 these begin with `x` and a keyspace id; old ones (V1) with `m` or `t`, as TiDB's do.
+    /// Rejects a transactional request with an incompatible API version or with keys outside the
+    /// transactional key space. In a v2 cluster, V2 keys must start with `x`. Legacy V1 keys must
+    /// start with `m` or `t`, as TiDB's keys do.
     pub(crate) fn check_txn(self, request: ApiVersion, keys: &[Bytes]) -> Result<()> {
         for key in keys {
             check_key_bytes(key)?;
@@ -67,7 +70,8 @@ impl Layout {
         }
     }
 
-    /// The stored form of a key, to look it up. Clients ask for the empty one to find out who leads the first region.
+    /// Encodes a key for a lookup. Outside of v2 the empty key is allowed, because clients read it
+    /// to find the leader of the first region.
     pub(crate) fn stored(self, user_key: &[u8]) -> Result<Cow<'_, [u8]>> {
         if self.api != ApiMode::V2 && user_key.is_empty() {
             return Ok(Cow::Borrowed(user_key));
@@ -81,13 +85,13 @@ impl Layout {
         Ok(Cow::Owned(stored))
     }
 
-    /// The stored form of a key, to keep.
+    /// Encodes a key for a write.
     pub(crate) fn stored_bytes(self, user_key: Bytes) -> Result<Bytes> {
         self.check_key(&user_key)?;
         Ok(if self.api == ApiMode::V2 { key::encode(&user_key) } else { user_key })
     }
 
-    /// The user's key of a stored one. `None`: bytes that nobody stores here.
+    /// Decodes a stored key to the user key. Returns `None` if the encoding is invalid.
     pub(crate) fn user_key(self, stored: Bytes) -> Option<Bytes> {
         if self.api == ApiMode::V2 {
             key::decode_exact(&stored).map(Bytes::from)
@@ -96,7 +100,8 @@ impl Layout {
         }
     }
 
-    /// The stored form of the raw keys from `lower` up to but without `upper`; empty bounds are no bounds.
+    /// Encodes the raw key range `[lower, upper)`. An empty bound means unbounded within the raw
+    /// key space.
     pub(crate) fn stored_range(self, lower: &[u8], upper: &[u8]) -> Result<KeyRange> {
         check_bound(lower)?;
         check_bound(upper)?;
@@ -115,8 +120,8 @@ impl Layout {
         Ok(KeyRange::new(key::encode(lower), key::encode(upper)))
     }
 
-    /// The stored form of a range of any keys, for the removal of everything in it. `held` is the kind of data of a
-    /// v1 cluster: transactional keys are stored in memcomparable form.
+    /// Encodes the range of an `UnsafeDestroyRange` request, which may cover any keys. `held` is
+    /// the key mode of a v1 cluster, whose transactional keys are stored in memcomparable encoding.
     pub(crate) fn destroyed_range(
         self,
         start: &Bytes,
@@ -133,7 +138,7 @@ impl Layout {
         Ok(KeyRange::new(encode(start), encode(end)))
     }
 
-    /// Every stored key that may be a raw one.
+    /// Returns the range of stored keys that can hold raw data.
     pub(crate) fn raw_space(self) -> KeyRange {
         match self.api {
             ApiMode::V1 | ApiMode::V1Ttl => KeyRange::all(),
@@ -152,8 +157,9 @@ impl Layout {
     }
 }
 
-/// What a transactional key has in front of the one that a SQL layer means: in v2 the prefix of its keyspace, else nothing. No
-/// table has a key that begins so.
+/// Returns the v2 keyspace prefix of a transactional key, or an empty slice if it has none. The
+/// rest of the key is what the SQL layer sees. This is unambiguous because table keys never start
+/// with `x`.
 pub fn txn_keyspace(user_key: &[u8]) -> &[u8] {
     match user_key.split_at_checked(KEYSPACE_PREFIX_BYTES) {
         Some((keyspace, _)) if keyspace[0] == TXN_PREFIX => keyspace,
@@ -166,7 +172,7 @@ fn check_key_bytes(user_key: &[u8]) -> Result<()> {
         return Err(Error::KeyTooLarge { size: user_key.len() });
     }
     if user_key.is_empty() {
-        return Err(Error::InvalidRequest("the key is empty".to_owned()));
+        return Err(Error::InvalidRequest("key must not be empty".to_owned()));
     }
     Ok(())
 }
@@ -222,7 +228,7 @@ mod tests {
             assert!(matches!(V2.stored(key), Err(Error::KeyspacePrefix { .. })), "{key:?}");
         }
         assert!(matches!(V1.stored_bytes(Bytes::new()), Err(Error::InvalidRequest(_))));
-        assert!(V1.stored(b"").is_ok(), "it is nowhere, and may be looked for");
+        assert!(V1.stored(b"").is_ok(), "looking up the empty key should be allowed");
         assert!(matches!(
             V1.stored(&[1; limits::KEY_BYTES_MAX + 1]),
             Err(Error::KeyTooLarge { .. })

@@ -1,19 +1,25 @@
-//! Requests become commands: API modes, raw key-value, expiry, transactions under latches.
+//! The storage layer of a store. It turns raw and transactional requests into replicated commands,
+//! and handles API modes, TTL expiry and latches.
 //!
-//! A **read** runs on its caller's thread: [`Storage::view`] takes one engine snapshot and one reading of the clock,
-//! and every read of that [`View`] sees the same moment. A **write** becomes a command (`command.rs`), which becomes an
-//! entry of its region's log (`shell/replicated.rs`, `entry.rs`), and takes effect when that is committed and applied
-//! (`machine.rs`). A store alone goes the same way: each of its regions is a group of one voter.
+//! A **read** runs on the caller's thread. [`Storage::view`] takes one engine snapshot and one
+//! clock reading, so all reads through that [`View`] see the same state. A **write** becomes a
+//! command (`command.rs`) and is proposed as an entry in its region's Raft log
+//! (`shell/replicated.rs`, `entry.rs`). It takes effect when the entry is committed and applied
+//! (`machine.rs`). A standalone store uses the same path, with a single voter per region.
 //!
 //! Invariants:
-//! 1. No answer leaves before the sync that covers it has returned; after a failed write or sync nothing more is
-//!    acknowledged, and a write whose fate is unknown is never answered with a definite "no".
-//! 2. Commands of a region take effect in the order in which they were proposed. A conditional command
-//!    (compare-and-swap, removal of an expired key) is decided when it is applied, and sees everything before it.
+//!
+//! 1. A write is only acknowledged after the fsync that covers it has returned. After a failed
+//!    write or fsync, no further writes are acknowledged. A write with an unknown outcome is never
+//!    reported as a definite failure.
+//! 2. The commands of a region take effect in the order in which they were proposed. A conditional
+//!    command (compare-and-swap, or removal of an expired key) is evaluated at apply time and sees
+//!    all earlier commands.
 //! 3. A read takes its snapshot first and is checked against the region afterwards.
 //!
-//! All files but those in `shell/` are cores: they read no clock, start no thread and wait for nothing but the
-//! engine. No gRPC here: `server` turns wire messages into these calls.
+//! All modules outside `shell/` are cores: they do not read the clock, start threads or block on
+//! anything but the engine. This crate has no gRPC code. The `store-server` crate translates RPCs
+//! into calls to it.
 #![forbid(unsafe_code)]
 
 mod command;

@@ -1,6 +1,8 @@
-//! What log entries mean to a store: the commands of `entry.rs`, carried out one by one.
+//! The replicated state machine, which decodes Raft log entries (`entry.rs`) and applies their
+//! commands in order.
 //!
-//! A conditional command (compare-and-swap, removal of expired keys) is decided here, as of its turn in the log.
+//! Conditional commands (compare-and-swap and removal of expired keys) are evaluated here, against
+//! the state at their log position.
 
 use engine::Error;
 use raftstore::{Machine, apply::Changes};
@@ -13,11 +15,12 @@ use crate::{
     value,
 };
 
-/// Carries out commands. The same on every replica: the effect depends on the command and the data before it.
+/// Applies commands deterministically. The effect depends only on the command and the preceding
+/// data, so it is the same on every replica.
 #[derive(Debug)]
 pub(crate) struct CommandMachine {
     pub(crate) api: ApiMode,
-    /// What transactions of this store go by.
+    /// The store's GC safe point, which transactional requests are checked against.
     pub(crate) safe_point: SafePoint,
 }
 
@@ -30,7 +33,7 @@ impl Machine for CommandMachine {
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<Answer, Error> {
         let command = entry::decode(command).map_err(|error| {
-            Error::unreadable("the Raft log", format!("a command can't be read: {error}"), &error)
+            Error::unreadable("Raft log", format!("cannot decode command: {error}"), &error)
         })?;
         match command {
             Command::Change(change) => {
@@ -42,7 +45,7 @@ impl Machine for CommandMachine {
                 Ok(Answer::Done)
             }
             Command::Collect { safe_point, changes: all } => {
-                // Before anybody can see what is removed.
+                // Raise the safe point before the deletions become visible to readers.
                 self.safe_point.raise(safe_point);
                 changes.raise_safe_point(safe_point);
                 all.into_iter().for_each(|change| changes.push(change));

@@ -1,8 +1,11 @@
-//! Raw write requests become commands: what is checked before a write is proposed.
+//! Validates raw write requests and turns them into commands.
 //!
-//! Order of the checks: what the request says by itself (API version, column family, keys, values, time to live), then
-//! where it was meant to go (store, region, peer, epoch), then whether its keys lie there, and its size at last, since
-//! that answer names the region.
+//! The checks run in this order:
+//!
+//! 1. The request itself: API version, column family, keys, values and TTL.
+//! 2. Its routing: store, region, peer and epoch.
+//! 3. Whether the keys are in the region.
+//! 4. The entry size. This comes last because the error includes the region ID.
 
 use std::sync::Arc;
 
@@ -16,24 +19,25 @@ use crate::{
     value,
 };
 
-/// A command, and the region that it is for.
+/// A command and its target region.
 #[derive(Debug)]
 pub(crate) struct Routed {
     pub(crate) region: Arc<Region>,
     pub(crate) command: Command,
-    /// Whether it is taken while the disk has little room.
+    /// Whether the command is allowed on an almost full disk.
     pub(crate) is_urgent: bool,
 }
 
 impl Routed {
-    /// A command that removes something is urgent by itself; another one is if somebody says so.
+    /// Creates a routed command. A command that only deletes data is urgent regardless of
+    /// `is_urgent`.
     pub(crate) fn new(region: Arc<Region>, command: Command, is_urgent: bool) -> Routed {
         let is_urgent = is_urgent || command.frees();
         Routed { region, command, is_urgent }
     }
 }
 
-/// What requests are checked against.
+/// Validates requests against the cluster's key layout and this store's regions.
 #[derive(Clone, Debug)]
 pub(crate) struct Checks {
     pub(crate) layout: Layout,
@@ -41,13 +45,13 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// The column family of a request, whose API version must fit the cluster.
+    /// Checks the request's API version and parses its column family.
     pub(crate) fn begin(&self, ctx: &RequestContext, cf: &str) -> Result<Cf> {
         self.layout.check_version(ctx.api_version)?;
         Cf::parse(cf).ok_or_else(|| Error::UnknownColumnFamily(cf.to_owned()))
     }
 
-    /// Sets a key.
+    /// Builds a command that sets a key.
     pub(crate) fn put(
         &self,
         ctx: &RequestContext,
@@ -61,7 +65,8 @@ impl Checks {
         self.propose(ctx, Command::Change(Modify::Put { cf, key, value }))
     }
 
-    /// Sets several keys. `ttls`: none, one for all, or one each.
+    /// Builds a command that sets several keys. `ttls` must be empty, or hold one TTL for all
+    /// pairs, or one per pair.
     pub(crate) fn batch_put(
         &self,
         ctx: &RequestContext,
@@ -74,7 +79,7 @@ impl Checks {
         let n_pairs = pairs.len();
         if 1 < ttls.len() && ttls.len() != n_pairs {
             return Err(Error::InvalidRequest(format!(
-                "the request has {n_pairs} pairs and {} times to live: none, one, or one each is right",
+                "request has {n_pairs} pairs but {} TTLs: expected no TTL, a single TTL, or one per pair",
                 ttls.len()
             )));
         }
@@ -87,14 +92,14 @@ impl Checks {
         self.propose(ctx, Command::Changes(changes))
     }
 
-    /// Removes a key.
+    /// Builds a command that deletes a key.
     pub(crate) fn delete(&self, ctx: &RequestContext, cf: &str, key: Bytes) -> Result<Routed> {
         let cf = self.begin(ctx, cf)?;
         let key = self.layout.stored_bytes(key)?;
         self.propose(ctx, Command::Change(Modify::Delete { cf, key }))
     }
 
-    /// Removes several keys.
+    /// Builds a command that deletes several keys.
     pub(crate) fn batch_delete(
         &self,
         ctx: &RequestContext,
@@ -107,7 +112,8 @@ impl Checks {
         self.propose(ctx, Command::Changes(changes))
     }
 
-    /// Removes a range of keys, which must lie in the region as a whole: a part would be taken for all of it.
+    /// Builds a command that deletes a key range. The whole range must be in the region, or the
+    /// client would mistake a partial deletion for a complete one.
     pub(crate) fn delete_range(
         &self,
         ctx: &RequestContext,
@@ -119,14 +125,14 @@ impl Checks {
         let range = self.layout.stored_range(start, end)?;
         if range.is_empty() {
             return Err(Error::InvalidRequest(
-                "the range is empty, or ends before it begins".to_owned(),
+                "invalid range: the start key must be less than the end key".to_owned(),
             ));
         }
         self.propose(ctx, Command::Change(Modify::DeleteRange { cf, range }))
     }
 
-    /// Replaces the value of a key if it is the expected one.
-    #[expect(clippy::too_many_arguments, reason = "the request's own fields")]
+    /// Builds a command that replaces a key's value if it equals `expected`.
+    #[expect(clippy::too_many_arguments, reason = "the arguments mirror the request fields")]
     pub(crate) fn compare_and_swap(
         &self,
         ctx: &RequestContext,
@@ -170,7 +176,8 @@ impl Checks {
         Ok(value::expire_at_ms(now_ms, ttl_s))
     }
 
-    /// Checks that `command` was sent to the right place and fits there.
+    /// Checks that the request was routed correctly, that its keys are in the region, and that
+    /// `command` fits in a Raft entry.
     fn propose(&self, ctx: &RequestContext, command: Command) -> Result<Routed> {
         let region = self.regions.check(ctx)?;
         match &command {

@@ -1,10 +1,11 @@
-//! Raw reads: points, ranges and checksums of one engine snapshot.
+//! Raw point reads, scans and checksums over one engine snapshot.
 //!
-//! The snapshot was taken before any of these checks is made: what is found right here was right at a moment after
-//! it. A value that has expired by the reader's clock is not there, in points and ranges alike.
+//! The snapshot is always taken before the region is checked, so a successful check also covers the
+//! snapshot. All reads skip values that have expired according to the reader's clock.
 //!
-//! An answer is whole or refused, never cut short: clients take its end for the end of the region and would skip what is left.
-//! The snapshot is told of everything that stays in it, and may end the read ([`Snapshot::keep`]).
+//! A response is either complete or an error, but never truncated. A client would take a truncated
+//! response for the end of the region and skip the remaining keys. Reads report the size of their
+//! results to the snapshot, which may interrupt them ([`Snapshot::keep`]).
 
 use crc_fast::{CrcAlgorithm, Digest};
 use engine::{Iter, Snapshot};
@@ -17,69 +18,72 @@ use crate::{
     value::{self, Parts},
 };
 
-/// A key and its value, both as the user gave them.
+/// A user key and its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KvPair {
-    /// The user's key.
+    /// The user key.
     pub key: Bytes,
-    /// The user's value; empty in key-only scans.
+    /// The user value. It is empty in key-only scans.
     pub value: Bytes,
 }
 
-/// One range to read, and how.
+/// The parameters of a raw scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawScan {
-    /// The column family; `""` is `default`.
+    /// The column family name. An empty name means `default`.
     pub cf: String,
-    /// Forward: the first key. Reverse: the key after the greatest; empty for no bound.
+    /// Where the scan starts. This is the inclusive lower bound of a forward scan, or the exclusive
+    /// upper bound of a reverse scan. Empty means unbounded.
     pub start: Bytes,
-    /// Forward: the key after the last; empty for no bound. Reverse: the smallest key.
+    /// Where the scan ends. This is the exclusive upper bound of a forward scan, or the inclusive
+    /// lower bound of a reverse scan. Empty means unbounded.
     pub end: Bytes,
-    /// At most so many pairs; 0 asks for none.
+    /// The maximum number of pairs to return. A limit of 0 returns no pairs.
     pub limit: usize,
-    /// Leave the values out.
+    /// Whether to omit the values.
     pub key_only: bool,
-    /// From the greatest key to the smallest.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
 }
 
-/// Several ranges to read, and how.
+/// The parameters of a raw scan over several ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawBatchScan {
-    /// The column family; `""` is `default`.
+    /// The column family name. An empty name means `default`.
     pub cf: String,
-    /// Bounds as in [`RawScan`] (reverse: `start` is the upper one). A range without an end goes up to the start of
-    /// the next one.
+    /// The ranges to scan. As in [`RawScan`], `start` is the upper bound of a reverse scan. A range
+    /// with an empty `end` extends to the start of the next range.
     pub ranges: Vec<KeyRange>,
-    /// At most so many pairs of each range.
+    /// The maximum number of pairs to return per range.
     pub each_limit: usize,
-    /// Leave the values out.
+    /// Whether to omit the values.
     pub key_only: bool,
-    /// Each range from its greatest key to its smallest.
+    /// Whether to scan each range in descending key order.
     pub reverse: bool,
 }
 
-/// The first raw pairs of a range, and what is left of it.
+/// One page of raw pairs from the start of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawPage {
-    /// The pairs in order, each with the moment at which it ends, in milliseconds since 1970; `None`: it never does.
+    /// The pairs in key order. Each has its expiry time in Unix milliseconds, or `None` if it never
+    /// expires.
     pub pairs: Vec<(KvPair, Option<u64>)>,
-    /// Whether the region has more pairs of the range.
+    /// Whether the region has more pairs in the range.
     pub goes_on: bool,
 }
 
-/// The answer to a checksum request.
+/// The result of a raw checksum request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// CRC-64/XZ over key and value of each pair, combined by XOR.
+    /// The XOR of the CRC-64/XZ checksums of each pair's key and value.
     pub checksum: u64,
-    /// How many pairs.
+    /// The number of pairs.
     pub total_kvs: u64,
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values in bytes.
     pub total_bytes: u64,
 }
 
-/// Reads of one moment.
+/// Serves raw reads from one snapshot and one clock reading.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a> {
     pub(crate) checks: &'a Checks,
@@ -88,7 +92,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) now_ms: u64,
 }
 
-/// How to walk over a range.
+/// The options for iterating over a range.
 #[derive(Clone, Copy, Debug)]
 struct Walk {
     cf: Cf,
@@ -98,7 +102,7 @@ struct Walk {
 }
 
 impl Reader<'_> {
-    /// The value of a key.
+    /// Returns the value of a key.
     pub(crate) fn get(&self, ctx: &RequestContext, cf: &str, key: &[u8]) -> Result<Option<Bytes>> {
         let cf = self.checks.begin(ctx, cf)?;
         let stored_key = self.checks.layout.stored(key)?;
@@ -109,7 +113,7 @@ impl Reader<'_> {
         Ok(value)
     }
 
-    /// The pairs of those keys that exist, in the order of `keys`.
+    /// Returns the pairs for the keys that exist, in the order of `keys`.
     pub(crate) fn batch_get(
         &self,
         ctx: &RequestContext,
@@ -130,7 +134,7 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// The seconds that a key has left.
+    /// Returns the remaining TTL of a key in seconds.
     pub(crate) fn key_ttl(
         &self,
         ctx: &RequestContext,
@@ -149,7 +153,7 @@ impl Reader<'_> {
         Ok((!parts.is_expired(self.now_ms)).then(|| parts.ttl_s(self.now_ms)))
     }
 
-    /// The pairs of a range.
+    /// Returns the pairs in a range.
     pub(crate) fn scan(&self, ctx: &RequestContext, scan: &RawScan) -> Result<Vec<KvPair>> {
         let cf = self.checks.begin(ctx, &scan.cf)?;
         let range = self.stored_range(&scan.start, &scan.end, scan.reverse)?;
@@ -160,7 +164,7 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// The pairs of several ranges, one after the other.
+    /// Returns the pairs in several ranges, concatenated in range order.
     pub(crate) fn batch_scan(
         &self,
         ctx: &RequestContext,
@@ -174,7 +178,7 @@ impl Reader<'_> {
             let range = self.stored_range(start, end, scan.reverse)?;
             if range.is_empty() {
                 return Err(Error::InvalidRequest(format!(
-                    "range {at} is empty, or ends before it begins"
+                    "invalid range at index {at}: the range is empty or its bounds are reversed"
                 )));
             }
             ranges.push(range);
@@ -189,7 +193,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// The first pairs of a range, about `bytes` of them, or one.
+    /// Returns about `bytes` worth of pairs from the start of a range. The pair that crosses the
+    /// limit is included.
     pub(crate) fn page(
         &self,
         ctx: &RequestContext,
@@ -221,7 +226,7 @@ impl Reader<'_> {
         Ok(page)
     }
 
-    /// The checksum over the pairs of several ranges of the column family default.
+    /// Computes a checksum over several ranges of the `default` column family.
     pub(crate) fn checksum(&self, ctx: &RequestContext, ranges: &[KeyRange]) -> Result<Checksum> {
         let cf = self.checks.begin(ctx, "")?;
         let stored_range = |range: &KeyRange| self.stored_range(&range.start, &range.end, false);
@@ -244,7 +249,7 @@ impl Reader<'_> {
         Ok(sum)
     }
 
-    /// The stored form of a range whose bounds are in the order of the walk.
+    /// Encodes a range whose bounds are given in scan order.
     fn stored_range(&self, start: &[u8], end: &[u8], reverse: bool) -> Result<KeyRange> {
         let (lower, upper) = if reverse { (end, start) } else { (start, end) };
         self.checks.layout.stored_range(lower, upper)
@@ -266,7 +271,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Calls `visit` with every pair of `range` that has not expired.
+    /// Calls `visit` for each unexpired pair in `range`, up to the limit.
     fn each(
         &self,
         range: &KeyRange,
@@ -292,12 +297,13 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The pair under the cursor, unless it has expired.
+    /// Returns the pair at the iterator's position, unless it has expired.
     fn pair(&self, iter: &dyn Iter, walk: Walk) -> Result<Option<KvPair>> {
         Ok(self.lasting_pair(iter, walk.cf, walk.key_only)?.map(|(pair, _)| pair))
     }
 
-    /// The same with the moment at which it ends.
+    /// Returns the pair at the iterator's position along with its expiry time, unless it has
+    /// expired.
     fn lasting_pair(
         &self,
         iter: &dyn Iter,
@@ -309,12 +315,12 @@ impl Reader<'_> {
             return Ok(None);
         }
         let key = self.checks.layout.user_key(iter.key_bytes());
-        let key = key.ok_or_else(|| value::damaged(cf, iter.key(), "no memcomparable key"))?;
+        let key = key.ok_or_else(|| value::damaged(cf, iter.key(), "invalid memcomparable key"))?;
         let value = if key_only { Bytes::new() } else { iter.value_bytes().slice(..parts.len) };
         Ok(Some((KvPair { key, value }, parts.expire_at_ms)))
     }
 
-    /// What the engine has under a key. It is not asked for the empty one, which none stores.
+    /// Returns the stored value of a key. The empty key is never stored, so it skips the engine.
     fn look_up(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
         match stored_key.is_empty() {
             true => Ok(None),
@@ -335,14 +341,14 @@ impl Reader<'_> {
     }
 }
 
-/// The part of `range` that lies in `region`, from where the walk begins. The end of the region ends the walk
-/// silently; a walk that begins outside was routed wrongly.
+/// Clips a scan range to `region`. The scan may extend past the region, but it must start inside
+/// it. Otherwise the request was misrouted and `KeyNotInRegion` is returned.
 fn clip(region: &Region, range: &KeyRange, reverse: bool) -> Result<KeyRange> {
     let bounds = &region.range;
     let begins_inside = match (reverse, range.end.is_empty()) {
         (false, _) => bounds.contains(&range.start),
         (true, true) => bounds.end.is_empty(),
-        // The upper bound is exclusive, so that the region's own is inside.
+        // The scan's upper bound is exclusive, so it may equal the region's end key.
         (true, false) => {
             bounds.start <= range.end && (bounds.end.is_empty() || range.end <= bounds.end)
         }
@@ -372,12 +378,12 @@ mod tests {
         assert_eq!(
             clipped("d", "", false),
             None,
-            "the end of a region is the start of the next one"
+            "the end key belongs to the next region"
         );
-        assert_eq!(clipped("", "d", true), Some(KeyRange::new("b", "d")), "the end is exclusive");
+        assert_eq!(clipped("", "d", true), Some(KeyRange::new("b", "d")), "the upper bound is exclusive");
         assert_eq!(clipped("a", "c", true), Some(KeyRange::new("b", "c")));
         assert_eq!(clipped("", "dd", true), None);
-        assert_eq!(clipped("", "", true), None, "the last region is another one");
+        assert_eq!(clipped("", "", true), None, "an unbounded reverse scan starts in the last region");
         let everything = Region::default();
         assert_eq!(clip(&everything, &KeyRange::all(), true).ok(), Some(KeyRange::all()));
     }

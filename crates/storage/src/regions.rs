@@ -1,9 +1,10 @@
-//! The regions of this store, and whether a request was meant for one of them.
+//! Checks a request's context against the regions on this store.
 //!
-//! A request says which cluster, store, region, peer and epoch its client believes in. All of it is compared before a key is
-//! looked at; any difference sends the client back to its route. Regions change all the time: a write is compared again
-//! when it is proposed and when it is applied, and a read is checked against what was true of the snapshot that it looks
-//! at ([`Access`]).
+//! The context names the cluster, store, region, peer and epoch from the client's region cache. All
+//! of them are checked before any key is accessed, and a mismatch makes the client refresh its
+//! cache. Regions can change at any time, so a write is checked again when it is proposed and when
+//! it is applied. A read is checked against the region state that was valid for its snapshot
+//! ([`Access`]).
 
 use std::sync::Arc;
 
@@ -20,42 +21,44 @@ pub(crate) struct Regions {
     views: Arc<Views>,
 }
 
-/// What a read may rest on.
+/// The guarantee that makes it safe to read from a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) enum Access {
-    /// The leases that held at or after this moment, which was before the snapshot.
+    /// The read relies on a leader lease that was valid at or after this instant, which precedes
+    /// the snapshot.
     Leases(Moment),
-    /// The leader was asked; this is the region as it is in the snapshot.
+    /// The leader granted a read index. Holds the region as of the snapshot.
     Granted(Arc<Region>),
 }
 
 impl Regions {
-    /// The regions of a store, as its replicated half makes them known.
+    /// Creates the region lookup from the peer views that the raftstore publishes.
     pub(crate) fn new(ident: &StoreIdent, views: Arc<Views>) -> Regions {
         Regions { cluster_id: ident.cluster_id, store_id: ident.store_id, views }
     }
 
-    /// The regions in the order of their keys.
+    /// Returns the regions in key order.
     pub(crate) fn in_key_order(&self) -> Vec<Region> {
         self.views.all().into_iter().map(|view| Region::clone(&view.region)).collect()
     }
 
-    /// The region that has a stored key, if it is here.
+    /// Returns the local region that contains a stored key, if any.
     pub(crate) fn at(&self, stored_key: &[u8]) -> Option<Arc<Region>> {
         self.views.at(stored_key).map(|view| view.region)
     }
 
-    /// The regions for whose keys this store acts on its own: those that it leads.
+    /// Returns the regions that this store leads. Background tasks only work on these.
     pub(crate) fn led(&self) -> Vec<Arc<Region>> {
         let all = self.views.all().into_iter();
         all.filter(|view| view.leads()).map(|view| view.region).collect()
     }
 
-    /// The region that a write was meant for.
+    /// Checks the context of a write and returns its region.
     ///
-    /// Order of the checks: cluster, store, region, peer, epoch, leader. A context that names nothing at all is answered with
-    /// `RegionNotFound`; one that names a region but no peer is for store 0, as in TiKV. A wrong peer means that the
-    /// client's region was another incarnation: it refreshes its route as for an unknown region.
+    /// The checks run in the order cluster, store, region, peer, epoch and leader. An empty context
+    /// gets `RegionNotFound`. As in TiKV, a context that has a region but no peer is treated as
+    /// addressed to store 0. A wrong peer ID means that the client knows another incarnation of the
+    /// peer, so it also gets `RegionNotFound` and refreshes its cache.
     pub(crate) fn check(&self, ctx: &RequestContext) -> Result<Arc<Region>> {
         let (region, leader) = self.find(ctx)?;
         match leader {
@@ -64,10 +67,13 @@ impl Regions {
         }
     }
 
-    /// The region that a read was meant for, if it may be answered from a snapshot to which there is this `access`.
+    /// Checks the context of a read and returns its region, provided that `access` allows reading
+    /// from the snapshot.
     ///
     /// # Errors
-    /// Those of [`check`](Regions::check), and [`Error::LeaseLapsed`].
+    ///
+    /// Returns the same errors as [`check`](Regions::check), or [`Error::LeaseExpired`] if the read
+    /// needs a read index.
     pub(crate) fn check_read(&self, ctx: &RequestContext, access: &Access) -> Result<Arc<Region>> {
         let moment = match access {
             Access::Granted(region) => {
@@ -80,7 +86,7 @@ impl Regions {
         };
         let (region, leader) = self.find(ctx)?;
         let may_read = self.views.check(region.id, moment, |view, holds| {
-            // The view may be another one by now.
+            // The region may have changed since `find`, so compare the version again.
             holds && view.region.epoch.version == region.epoch.version
         });
         match (leader, may_read) {
@@ -90,7 +96,8 @@ impl Regions {
         }
     }
 
-    /// The region of a request, and whether this store leads it.
+    /// Returns the request's region, along with a `NotLeader` error if this store is not its
+    /// leader.
     pub(crate) fn find(
         &self,
         ctx: &RequestContext,
@@ -111,8 +118,8 @@ impl Regions {
         Ok((view.region, leader))
     }
 
-    /// Refuses a request that is meant for another cluster. Stores and regions of a new cluster have the same ids as those of
-    /// the one before it at the same address.
+    /// Rejects a request for another cluster. This check is needed because a new cluster at the
+    /// same address reuses the store and region IDs of the old one.
     pub(crate) fn check_cluster(&self, ctx: &RequestContext) -> Result<()> {
         let (request, actual) = (ctx.cluster_id, self.cluster_id);
         match request == actual || request == ClusterId::default() {
@@ -141,15 +148,15 @@ impl Regions {
     }
 }
 
-/// Reads and writes concern keys: only the range's version counts, and a newer one than ours is as wrong as an older
-/// one.
+/// Checks the request's region epoch. Data requests only depend on the key range, so `conf_ver` is
+/// ignored. Both older and newer versions are rejected.
 fn check_epoch(
     ctx: &RequestContext,
     region: &Region,
     covering: impl FnOnce() -> Vec<Region>,
 ) -> Result<()> {
     let Some(RegionEpoch { version, .. }) = ctx.epoch else {
-        return Err(Error::InvalidRequest("the request's context has no region epoch".to_owned()));
+        return Err(Error::InvalidRequest("request context has no region epoch".to_owned()));
     };
     if version != region.epoch.version {
         return Err(RegionError::EpochNotMatch { regions: covering() }.into());
@@ -157,7 +164,7 @@ fn check_epoch(
     Ok(())
 }
 
-/// Refuses a stored key that lies outside of `region`.
+/// Rejects a stored key that is outside `region`.
 pub(crate) fn check_key(region: &Region, stored_key: &[u8]) -> Result<()> {
     if region.range.contains(stored_key) {
         Ok(())
@@ -166,7 +173,7 @@ pub(crate) fn check_key(region: &Region, stored_key: &[u8]) -> Result<()> {
     }
 }
 
-/// The answer to a request for a key or bound that `region` does not hold.
+/// Returns the `KeyNotInRegion` error for a key or range bound outside `region`.
 pub(crate) fn key_not_in_region(region: &Region, stored_key: &[u8]) -> Error {
     let (key, region) = (Bytes::copy_from_slice(stored_key), Box::new(region.clone()));
     RegionError::KeyNotInRegion { key, region }.into()
@@ -182,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    /// Two regions that are led here.
+    /// Returns two regions that this store leads.
     fn regions() -> Regions {
         let views = Views::new(Arc::new(SimClock::new(Duration::ZERO)), Duration::ZERO);
         for (id, start, end) in [(9, "", "m"), (7, "m", "")] {
@@ -226,7 +233,7 @@ mod tests {
     fn region_error(ctx: RequestContext) -> RegionError {
         match regions().check(&ctx) {
             Err(Error::Region(error)) => error,
-            other => panic!("no region error: {other:?}"),
+            other => panic!("expected a region error, got {other:?}"),
         }
     }
 
@@ -277,7 +284,7 @@ mod tests {
             let RegionError::EpochNotMatch { regions } =
                 region_error(RequestContext { epoch, ..context() })
             else {
-                panic!("an epoch error");
+                panic!("expected EpochNotMatch");
             };
             assert_eq!(regions.iter().map(|region| region.id).collect::<Vec<_>>(), [RegionId(7)]);
         }

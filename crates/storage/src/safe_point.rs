@@ -1,8 +1,9 @@
-//! Below which timestamp this store has lost versions.
+//! The store's GC safe point, below which MVCC versions may have been deleted.
 //!
-//! Raised before the removal of versions can be seen, and looked at after a snapshot was taken: who sees that something is
-//! missing also sees that it may be. One for all regions: safe points are the cluster's, and a region in which nothing was
-//! removed yet soon follows the others.
+//! The safe point is raised before deletions become visible, and readers check it after taking
+//! their snapshot. A reader whose snapshot lacks a version is therefore guaranteed to see the
+//! raised safe point. All regions share one value, because safe points are cluster-wide and GC will
+//! soon reach the remaining regions too.
 
 use std::sync::{
     Arc,
@@ -12,12 +13,13 @@ use std::sync::{
 use txn::KeyError;
 use types::{TimeStamp, marks::mutant};
 
-/// The largest safe point of which anything was applied on this store. Clones are the same. It only grows.
+/// The highest GC safe point applied on this store. It never decreases. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SafePoint(Arc<AtomicU64>);
 
 impl SafePoint {
-    /// Versions are about to be removed that reads below `safe_point` would need.
+    /// Raises the safe point. Must be called before deleting versions that reads below `safe_point`
+    /// need.
     pub(crate) fn raise(&self, safe_point: TimeStamp) {
         self.0.fetch_max(safe_point.0, Ordering::SeqCst);
     }
@@ -26,7 +28,8 @@ impl SafePoint {
         TimeStamp(self.0.load(Ordering::SeqCst))
     }
 
-    /// Whether a snapshot that was taken before has everything that a read at `version` needs.
+    /// Checks that GC has not deleted data that a read at `version` needs. Must be called after
+    /// taking the snapshot.
     pub(crate) fn check_read(&self, version: TimeStamp) -> Result<(), KeyError> {
         let safe_point = self.get();
         if version < safe_point && !mutant!("txn_reads_below_the_safe_point") {
@@ -35,8 +38,9 @@ impl SafePoint {
         Ok(())
     }
 
-    /// Whether the transaction `start_ts` may begin on a key, as a snapshot that was taken before shows it. At the safe point
-    /// itself it may not: that it was rolled back there may be forgotten.
+    /// Checks that the transaction `start_ts` may lock a key. Must be called after taking the
+    /// snapshot. A `start_ts` equal to the safe point is rejected too, because GC may have deleted
+    /// its rollback record.
     pub(crate) fn check_start(&self, start_ts: TimeStamp) -> Result<(), KeyError> {
         let safe_point = self.get();
         let is_old = safe_point != TimeStamp::ZERO && start_ts <= safe_point;

@@ -1,8 +1,10 @@
-//! What a store remembers of ids and timestamps, for a scheduler that may have forgotten them.
+//! The highest IDs and timestamps that a store has seen. A scheduler that has lost its state
+//! recovers from them.
 //!
-//! Ids lie in the states of regions and in the Raft log ([`raftstore::highest_id`]). At which timestamps anybody read or
-//! committed here is in memory alone. A crash takes that, so one is written down now and then, and what was seen since is
-//! bounded ([`FORGOTTEN_MAX`]).
+//! IDs are persisted in the region states and the Raft log ([`raftstore::highest_id`]). Read and
+//! commit timestamps are only tracked in memory and are lost in a crash. The store therefore
+//! persists a timestamp periodically, which bounds the timestamps that it can have seen since
+//! ([`UNRECORDED_MAX`]).
 
 use std::time::Duration;
 
@@ -21,21 +23,24 @@ use crate::{
     shell::to_engine,
 };
 
-/// The kind of the store's record.
+/// The key kind of the persisted timestamp.
 const SEEN_TIMESTAMP: u8 = 0x13;
 
-/// A crash takes the timestamps of so much time at most: three times the interval at which one is written
-/// ([`RECORD_INTERVAL`]), for disks that are slow. If a clock is set and they jump, one is written at once.
+/// How far the timestamps lost in a crash can exceed the persisted one. This is three times
+/// [`RECORD_INTERVAL`], to allow for slow disks. If timestamps jump because a clock was changed,
+/// one is persisted immediately.
 pub(crate) const FORGOTTEN_MAX: Duration = Duration::from_secs(60);
 
-/// How often a timestamp should be written down ([`Storage::record_seen`](crate::Storage::record_seen)).
+/// How often to persist a timestamp with [`Storage::record_seen`](crate::Storage::record_seen).
 pub const RECORD_INTERVAL: Duration = Duration::from_secs(20);
 
-/// What the disk of a store remembers: its largest id, and the timestamps, safe point and kind of data that it has seen.
-/// The store may be at work or not.
+/// Reads a store's highest ID, timestamp, GC safe point and key mode from disk. The store may be
+/// running or stopped.
 ///
 /// # Errors
-/// The engine or the log failed, or is damaged; there is no store.
+///
+/// Returns an error if the engine or Raft log is unreadable or corrupt, or if the store has no
+/// identity.
 pub fn seen_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Seen> {
     let highest = raftstore::highest_id(engine, log);
     let highest = highest.map_err(|error| Error::Engine(to_engine(&error)))?;
@@ -53,18 +58,19 @@ pub fn seen_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Seen> {
     })
 }
 
-/// The timestamp that was written down last; zero: none was.
+/// Returns the last persisted timestamp, or zero if there is none.
 pub(crate) fn recorded(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
     let found = state::read(snapshot, &meta_key(RegionId(0), SEEN_TIMESTAMP), decode)?;
     Ok(found.unwrap_or(TimeStamp::ZERO))
 }
 
-/// No later timestamp was seen before the present start of a store.
+/// Returns an upper bound on the timestamps that the store saw before it was last started.
 pub(crate) fn before_start(engine: &dyn Engine) -> Result<TimeStamp> {
     Ok(bound_after_crash(recorded(&*engine.snapshot()?)?))
 }
 
-/// Nothing later was seen before a crash, if `recorded` was written down last.
+/// Returns an upper bound on the timestamps seen before a crash, given the last persisted
+/// timestamp.
 pub(crate) fn bound_after_crash(recorded: TimeStamp) -> TimeStamp {
     let forgotten = u64::try_from(FORGOTTEN_MAX.as_millis()).unwrap_or(u64::MAX);
     match recorded {
@@ -73,7 +79,7 @@ pub(crate) fn bound_after_crash(recorded: TimeStamp) -> TimeStamp {
     }
 }
 
-/// Writes down, durably, that `ts` was seen.
+/// Durably records that the store has seen `ts`.
 pub(crate) fn write(engine: &dyn Engine, ts: TimeStamp) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.put(Family::Meta, meta_key(RegionId(0), SEEN_TIMESTAMP), encode(ts));
@@ -103,7 +109,7 @@ mod tests {
         assert_eq!(
             &meta_key(RegionId(0), SEEN_TIMESTAMP)[..],
             [0, 0, 0, 0, 0, 0, 0, 0, 0x13],
-            "old versions look for regions from 1 on"
+            "the key must use region 0, which older versions skip"
         );
         let encoded = encode(TimeStamp(0x0102));
         let (version, payload, _) = codec::get_record(&encoded).unwrap();
@@ -114,7 +120,7 @@ mod tests {
     fn a_power_cut_leaves_a_bound_of_what_was_seen() {
         let engine = MemoryEngine::with_journal();
         assert_eq!(recorded(&*engine.snapshot().unwrap()).unwrap(), TimeStamp::ZERO);
-        assert_eq!(bound_after_crash(TimeStamp::ZERO), TimeStamp::ZERO, "nobody has seen any");
+        assert_eq!(bound_after_crash(TimeStamp::ZERO), TimeStamp::ZERO, "the bound should be zero without a record");
         let seen = TimeStamp::compose(1_000_000, 7);
         write(&engine, seen).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));

@@ -1,28 +1,29 @@
-//! What the write path did since the store was opened.
+//! Write path statistics, accumulated since the store was opened.
 
 use types::Histogram;
 
-/// Counters of the write path. Monotonic, except for the depth of the queue.
+/// Write path statistics. All values are cumulative, except for the queue depth.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Groups committed.
+    /// The number of group commits to the Raft log.
     pub groups: u64,
-    /// Commands in them.
+    /// The number of commands proposed.
     pub commands: u64,
-    /// Bytes of keys and values in them.
+    /// The number of bytes written to the Raft log.
     pub bytes: u64,
-    /// Syncs done for them.
+    /// The number of Raft log fsyncs, which is one per group commit.
     pub syncs: u64,
-    /// Commands refused because the queue was full or closed.
+    /// The number of commands rejected because the queue was full or closed. This is not tracked
+    /// and is always 0.
     pub refused: u64,
-    /// Commands that wait at the moment.
+    /// The number of commands that are currently queued.
     pub waiting: u64,
-    /// What they take in memory, roughly.
+    /// The approximate memory used by queued commands. This is not tracked and is always 0.
     pub waiting_bytes: u64,
-    /// Groups by their number of commands.
+    /// A histogram of the number of entries per group commit.
     pub group_sizes: Histogram<16>,
-    /// Syncs by their microseconds.
+    /// A histogram of fsync latencies in microseconds.
     pub sync_micros: Histogram<24>,
-    /// What was applied, by the microseconds that it took.
+    /// A histogram of apply latencies in microseconds.
     pub apply_micros: Histogram<24>,
 }

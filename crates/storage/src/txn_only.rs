@@ -1,7 +1,8 @@
-//! A snapshot without the raw keys of API mode v2.
+//! A snapshot wrapper that hides the raw keys of API mode v2.
 //!
-//! Raw and transactional data share the column families. A raw value in `lock` or `write` is not a transactional record, and a
-//! scan that decoded it would report corruption and stop the store. Transactional code therefore reads through [`TxnOnly`].
+//! Raw and transactional data share the column families. A raw value in `lock` or `write` is not a
+//! transactional record, and a scan that decoded it would report corruption and stop the store.
+//! Transactional code therefore reads through [`TxnOnly`].
 
 use std::borrow::Cow;
 
@@ -52,7 +53,8 @@ impl Snapshot for TxnOnly<'_> {
     }
 }
 
-/// Wraps `iter` only if its range can contain a raw key, so that ordinary scans pay nothing.
+/// Wraps `iter` to skip raw keys, but only if `range` can contain any. Other scans have no
+/// overhead.
 fn skipping(iter: Box<dyn Iter>, range: &KeyRange) -> Box<dyn Iter> {
     let overlaps = range.start < RAW_END && (range.end.is_empty() || RAW_START < range.end);
     if overlaps { Box::new(SkipRaw(iter)) } else { iter }
@@ -70,7 +72,7 @@ impl SkipRaw {
     }
 
     fn backward(&mut self, is_valid: bool) -> Result<bool> {
-        // `RAW_START` is shorter than any encoded key, so this seek ends before the raw keys.
+        // `RAW_START` sorts before every encoded raw key, so this seek lands before all of them.
         if is_valid && self.0.key().starts_with(RAW_START) {
             self.0.seek_for_prev(RAW_START)
         } else {

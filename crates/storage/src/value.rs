@@ -1,44 +1,46 @@
-//! Raw values as they are stored.
+//! The stored encoding of raw values.
 //!
-//! In v1 the stored value is the user's. In v1ttl and v2 a trailer follows it:
-//! `value | expire_at_ms u64 (only if bit 0 of flags) | flags u8`. Whether a value has expired is decided by the
-//! reader's clock; the moment itself was fixed by the clock of the store that proposed the write.
+//! In v1, the user value is stored as is. In v1ttl and v2, it is followed by a trailer:
+//! `value | expire_at_ms u64 (only if bit 0 of flags) | flags u8`. The store that proposes the
+//! write computes the expiry time from its own clock. Each reader compares the expiry time with the
+//! reader's clock.
 
 use types::{ApiMode, Bytes, Cf, codec::DecodeError, key};
 
-/// The value ends at a moment.
+/// The flag that marks a value with an expiry time.
 const HAS_EXPIRY: u8 = 1;
 
-/// A stored value, taken apart.
+/// The decoded layout of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Parts {
-    /// How many bytes at the front are the user's.
+    /// The length of the user value, which starts at offset 0.
     pub(crate) len: usize,
-    /// When the value ends, in milliseconds since 1970.
+    /// The expiry time in Unix milliseconds, if any.
     pub(crate) expire_at_ms: Option<u64>,
 }
 
 impl Parts {
-    /// Whether a reader at `now_ms` does not see the value any more.
+    /// Returns whether the value has expired at `now_ms`.
     pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_at_ms.is_some_and(|at| at <= now_ms)
     }
 
-    /// Whole seconds left, rounded up; 0 if the value never ends.
+    /// Returns the remaining TTL in seconds, rounded up, or 0 if the value never expires.
     pub(crate) fn ttl_s(&self, now_ms: u64) -> u64 {
         self.expire_at_ms.map_or(0, |at| at.saturating_sub(now_ms).div_ceil(1000))
     }
 }
 
-/// The moment at which a value ends that is written at `now_ms` with `ttl_s` seconds to live; 0 is for good.
+/// Returns the expiry time of a value written at `now_ms` with a TTL of `ttl_s` seconds. A TTL of 0
+/// means no expiry.
 pub(crate) fn expire_at_ms(now_ms: u64, ttl_s: u64) -> Option<u64> {
     (ttl_s != 0).then(|| now_ms.saturating_add(ttl_s.saturating_mul(1000)))
 }
 
-/// The stored form of `value`.
+/// Encodes a user value for storage.
 pub(crate) fn encode(api: ApiMode, value: Bytes, expire_at_ms: Option<u64>) -> Bytes {
     if !api.has_ttl() {
-        debug_assert!(expire_at_ms.is_none(), "v1 refuses a time to live before it comes here");
+        debug_assert!(expire_at_ms.is_none(), "a TTL should have been rejected in API mode v1");
         return value;
     }
     let mut stored = Vec::with_capacity(value.len() + size_of::<u64>() + 1);
@@ -53,7 +55,7 @@ pub(crate) fn encode(api: ApiMode, value: Bytes, expire_at_ms: Option<u64>) -> B
     stored.into()
 }
 
-/// Takes a stored value apart.
+/// Decodes the trailer of a stored value.
 pub(crate) fn decode(api: ApiMode, stored: &[u8]) -> Result<Parts, DecodeError> {
     if !api.has_ttl() {
         return Ok(Parts { len: stored.len(), expire_at_ms: None });
@@ -65,17 +67,17 @@ pub(crate) fn decode(api: ApiMode, stored: &[u8]) -> Result<Parts, DecodeError> 
             let (value, at) = rest.split_last_chunk().ok_or(DecodeError::Truncated)?;
             Ok(Parts { len: value.len(), expire_at_ms: Some(u64::from_be_bytes(*at)) })
         }
-        _ => Err(DecodeError::Invalid("flags of a raw value")),
+        _ => Err(DecodeError::Invalid("raw value flags")),
     }
 }
 
-/// The user's part of a stored value, if it has not expired at `now_ms`.
+/// Returns the user value from a stored value, or `None` if it has expired at `now_ms`.
 pub(crate) fn live(api: ApiMode, stored: Bytes, now_ms: u64) -> Result<Option<Bytes>, DecodeError> {
     let parts = decode(api, &stored)?;
     Ok((!parts.is_expired(now_ms)).then(|| stored.slice(..parts.len)))
 }
 
-/// What a store makes of bytes that no encoder of this cluster writes: they were damaged.
+/// Returns a corruption error for a stored key or value that cannot be decoded.
 pub(crate) fn damaged(cf: Cf, stored_key: &[u8], error: impl std::fmt::Display) -> engine::Error {
     engine::Error::Corrupt {
         path: format!("column family {cf}").into(),
@@ -97,7 +99,7 @@ mod tests {
                 &encode(api, value.clone(), Some(0x0102_0304_0506_0708))[..],
                 b"abc\x01\x02\x03\x04\x05\x06\x07\x08\x01"
             );
-            assert_eq!(&encode(api, Bytes::new(), None)[..], b"\0", "an empty value is a value");
+            assert_eq!(&encode(api, Bytes::new(), None)[..], b"\0", "an empty value should still get a trailer");
         }
     }
 
@@ -138,6 +140,6 @@ mod tests {
     fn damaged_values_are_refused() {
         assert_eq!(decode(ApiMode::V2, b""), Err(DecodeError::Truncated));
         assert_eq!(decode(ApiMode::V2, b"\0\0\0\x01"), Err(DecodeError::Truncated));
-        assert!(decode(ApiMode::V2, b"abc\x02").is_err(), "unknown flags");
+        assert!(decode(ApiMode::V2, b"abc\x02").is_err(), "unknown flags should be rejected");
     }
 }

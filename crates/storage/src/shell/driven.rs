@@ -1,5 +1,6 @@
-//! A replicated store whose machines somebody else drives: the simulator, which has them stand still, crash and meet each
-//! other at any moment. Requests take the same way through this crate as in a store with threads.
+//! A replicated store without threads, whose state machines are driven externally. The simulator
+//! uses it to pause, crash and interleave stores at any point. Requests take the same path through
+//! this crate as in a threaded store.
 
 use std::{fmt, sync::Arc};
 
@@ -16,7 +17,8 @@ use types::{ApiMode, Bytes, KeyRange, RegionError, TimeStamp};
 use super::{proposal::Ticket, resolved::Transactions};
 use crate::{command::Answer, machine::CommandMachine, safe_point::SafePoint};
 
-/// The outer end of a driven store, for [`StorageOptions::driven`](super::StorageOptions).
+/// The request side of an externally driven store. Pass it to
+/// [`Storage::driven`](super::Storage::driven).
 pub struct Driven {
     pub(super) handle: StoreHandle<Answer, Ticket>,
     pub(super) log: RaftLog,
@@ -30,20 +32,21 @@ impl fmt::Debug for Driven {
     }
 }
 
-/// Who drives the machines of a store takes what they are asked from here.
+/// The driver side of an externally driven store. It receives the store's requests and completes
+/// them.
 #[derive(Debug)]
 pub struct Driver {
     desk: Desk<Answer, Ticket>,
     commits: Transactions,
 }
 
-/// What entries mean that this crate has proposed.
+/// Applies the Raft log entries that this crate proposes, on behalf of an external driver.
 #[derive(Debug)]
 pub struct Entries(CommandMachine);
 
 impl Driven {
-    /// The outer end, the inner one, and what entries mean. The driver has `log` and keeps `views`; its requests are named
-    /// by tokens after `last`.
+    /// Creates the request side, the driver side and the entry applier of a store. The driver
+    /// writes to `log` and keeps `views` up to date. Request tokens start after `last`.
     pub fn new(
         api: ApiMode,
         log: RaftLog,
@@ -60,32 +63,34 @@ impl Driven {
 }
 
 impl Driver {
-    /// What has come for the store since the last call.
+    /// Takes the inputs that have been queued for the store since the last call.
     pub fn inputs<A>(&mut self) -> Vec<Input<A>> {
         self.desk.inputs()
     }
 
-    /// Whether nobody commits under the stored keys of `range` at or below `ts` any more, as a store may ask.
+    /// Registers a read of the stored key range `range` at `ts`. Returns whether no in-flight lock
+    /// in the range can still commit at or below `ts`.
     pub fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool {
         self.commits.are_over(range, ts)
     }
 
-    /// What the store has made of a request that writes, or why there is nothing to read.
+    /// Completes a write request with its result, or fails a read request.
     pub fn answer(&mut self, token: Token, result: Result<(), RegionError>) {
         self.desk.answer(token, result.map(|()| Response::Written(Answer::Done)));
     }
 
-    /// The store has granted a read, in `term`.
+    /// Completes a read request that the store granted in `term`.
     pub fn may_read(&mut self, token: Token, term: u64) {
         self.desk.may_read(token, term);
     }
 }
 
 impl Entries {
-    /// Makes the changes of one entry.
+    /// Applies one entry's command to `changes`.
     ///
     /// # Errors
-    /// Those of the engine, and an entry that nobody here has proposed.
+    ///
+    /// Returns an error if the engine fails or the entry is not a valid command.
     pub fn apply(
         &mut self,
         command: &Bytes,
@@ -94,7 +99,8 @@ impl Entries {
         self.0.apply(command, changes).map(|_| ())
     }
 
-    /// A snapshot from a store is about to be installed that has lost versions below `safe_point`.
+    /// Raises the GC safe point before a Raft snapshot is installed. The snapshot may lack versions
+    /// below `safe_point`.
     pub fn installing(&mut self, safe_point: TimeStamp) {
         self.0.installing(safe_point);
     }

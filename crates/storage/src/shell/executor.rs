@@ -1,9 +1,11 @@
-//! Transactional commands from request to answer: latches, a snapshot, the decision, one proposal.
+//! Executes transactional commands. Each command acquires latches, is evaluated against a snapshot,
+//! and proposes its changes as one Raft entry.
 //!
-//! A command is decided on the leader by looking at what is applied (`txn::commands`), and what it wants to change is
-//! proposed for the term in which the leader had applied it ([`raftstore::store::RequestKind::Write`]). Its latches
-//! are held until the proposal is answered, also if the caller has gone: nobody else decides by what is about to change.
-//! So whatever lies before the proposal in the log was seen by the decision.
+//! The leader evaluates a command against its applied state (`txn::commands`). The resulting
+//! changes are proposed only for the term in which that state was read
+//! ([`raftstore::store::RequestKind::Write`]). The latches are held until the proposal completes,
+//! even if the caller is cancelled, so no other command is evaluated against state that is about to
+//! change. As a result, the evaluation has seen every earlier log entry that touches its keys.
 
 use std::{
     collections::BTreeMap,
@@ -31,40 +33,41 @@ use super::{
 };
 use crate::{Error, Result, command::Command, raw::Routed, regions, safe_point::SafePoint};
 
-/// A timestamp that is being asked for, or why there is none.
+/// A pending TSO request. Resolves to a timestamp or an error message.
 pub type Asking = Pin<Box<dyn Future<Output = Result<TimeStamp, String>> + Send>>;
 
-/// Where a cluster's timestamps come from.
+/// The cluster's timestamp oracle (TSO).
 pub trait Timestamps: Send + Sync {
-    /// A timestamp that is later than all that were given out before.
+    /// Fetches a timestamp that is greater than all previously allocated ones.
     fn timestamp(&self) -> Asking;
 }
 
-/// How often a command looks again when the leader changes under it.
+/// The maximum number of attempts to evaluate a command while the region's leadership changes.
 const ATTEMPTS: u32 = 3;
 
-/// Commands that write so many bytes take turns in their region: from its decision on until it is applied, one with many keys has
-/// many times its size in memory.
+/// Commands of at least this many bytes run one at a time per region. From evaluation until apply,
+/// a command with many keys uses many times its size in memory.
 const TURN_BYTES_MIN: usize = 1 << 20;
 
-/// What transactional commands of a store share.
+/// The state shared by all transactional commands on a store.
 #[derive(Default)]
 pub(super) struct Executor {
     latches: LatchTable,
-    /// Of regions, for large commands. Who waits here has no latches.
+    /// Per-region permits for large commands. A command acquires its permit before any key latches.
     turns: LatchTable,
     waits: WaitTable,
     memory: Arc<Concurrency>,
-    /// The terms in which a leader has made sure that no earlier one has served a later read than it knows.
+    /// For each region, the leader term in which `max_ts` was last synced with the TSO. The sync
+    /// covers reads served by earlier leaders.
     synced: Mutex<BTreeMap<RegionId, u64>>,
     pub(super) timestamps: Option<Arc<dyn Timestamps>>,
     pub(super) ts_limit: TsLimit,
-    /// No later timestamp was seen before the store was started.
+    /// An upper bound on the timestamps that the store saw before it started.
     pub(super) seen_before: TimeStamp,
     safe_point: SafePoint,
 }
 
-/// What holds while what was decided is on its way: dropped when the proposal is answered.
+/// The guards of an evaluated command. They are held until its proposal completes.
 #[derive(Debug)]
 pub(super) struct Decided {
     _published: Published,
@@ -73,7 +76,8 @@ pub(super) struct Decided {
     _turn: Option<Latched>,
 }
 
-/// Locks that are going to be removed. Dropped after the latches: who waits for one then looks again.
+/// The locks that a command will release. Dropping this wakes a waiter for each lock. It is dropped
+/// after the latches, so that the waiters can retry immediately.
 #[derive(Debug)]
 struct Unlocks {
     waits: WaitTable,
@@ -81,7 +85,7 @@ struct Unlocks {
 }
 
 impl Unlocks {
-    /// What `changes` remove of the locks that somebody waits for.
+    /// Collects the keys whose locks `changes` deletes. Skips the work if there are no waiters.
     fn of(changes: &[Modify], waits: &WaitTable) -> Unlocks {
         let mut keys = Vec::new();
         if !waits.is_empty() {
@@ -102,7 +106,8 @@ impl Drop for Unlocks {
     }
 }
 
-/// Locks that are there for readers before they are applied.
+/// A guard for in-memory locks, which make a command's locks visible to readers until they are
+/// applied.
 struct Published {
     memory: Arc<Concurrency>,
     keys: Vec<Bytes>,
@@ -122,12 +127,12 @@ impl fmt::Debug for Published {
     }
 }
 
-/// What came of a request for locks.
+/// The outcome of one attempt to acquire pessimistic locks.
 #[derive(Debug)]
 pub(super) enum Locking {
-    /// It has them, or the state of a key is against it.
+    /// The request acquired its locks or failed with a key error.
     Done(Result<PessimisticLockAnswer, KeyError>),
-    /// Another transaction has one of the keys. In its turn the request is to be made again.
+    /// Another transaction holds one of the locks. The request should be retried when it is woken.
     Waits(LockWait),
 }
 
@@ -142,22 +147,25 @@ impl Executor {
         Executor { memory, timestamps, safe_point, seen_before, ts_limit, ..Executor::default() }
     }
 
-    /// What reads and asynchronous commits tell each other.
+    /// Returns the concurrency manager, through which reads and async commits coordinate.
     pub(super) fn memory(&self) -> &Concurrency {
         &self.memory
     }
 
-    /// Waits until nobody is changing `key` (of the user), and keeps others from beginning to.
+    /// Acquires the latch for a user key. This waits for any in-flight command on the key and
+    /// blocks new ones.
     pub(super) async fn latch(&self, key: Bytes) -> Latched {
         self.latches.acquire(vec![key]).await
     }
 
-    /// Waits until nobody else writes a timestamp down. No region has this key among the turns.
+    /// Acquires the exclusive permit to persist a timestamp. It uses the empty key, which cannot
+    /// collide with a region's permit.
     pub(super) async fn turn_to_record(&self) -> Latched {
         self.turns.acquire(vec![Bytes::new()]).await
     }
 
-    /// Whether a snapshot that was taken before has everything that a read at `version` needs.
+    /// Checks a read at `version` against the GC safe point. Must be called after taking the
+    /// snapshot.
     pub(super) fn check_read(&self, version: TimeStamp) -> Result<(), KeyError> {
         self.safe_point.check_read(version)
     }
@@ -168,10 +176,12 @@ impl Executor {
 }
 
 impl Storage {
-    /// Carries out a transactional command. The inner error is about the state of its keys: nothing was written.
+    /// Executes a transactional command. The inner error is a key error, in which case nothing was
+    /// written.
     ///
     /// # Errors
-    /// As of raw writes.
+    ///
+    /// Returns the same errors as a raw write.
     pub async fn txn_write<C: TxnCommand>(
         &self,
         ctx: &RequestContext,
@@ -180,10 +190,12 @@ impl Storage {
         self.decide_and_write(ctx, &command, |error| error).await
     }
 
-    /// Takes locks for a pessimistic transaction, or a place in the queue of a key that another transaction has.
+    /// Tries to acquire pessimistic locks. If another transaction holds one of them, joins that
+    /// key's wait queue instead.
     ///
     /// # Errors
-    /// As of raw writes.
+    ///
+    /// Returns the same errors as a raw write.
     pub(super) async fn try_lock(
         &self,
         ctx: &RequestContext,
@@ -202,18 +214,20 @@ impl Storage {
         }
     }
 
-    /// Lets the next one have its turn who waits for the lock of a user's key: the one before has not taken it.
+    /// Wakes the next waiter for the lock on a user key, after the previous waiter did not take the
+    /// lock.
     pub(super) fn wake_next(&self, key: &Bytes) {
         self.inner().executor().waits.wake_next(key);
     }
 
-    /// How many requests wait for locks.
+    /// Returns the number of requests that are waiting for a lock.
     pub fn lock_waits(&self) -> usize {
         self.inner().executor().waits.len()
     }
 
-    /// Decides a command and has its changes applied. What the state of its keys is against is made into something else
-    /// while the latches are held.
+    /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are
+    /// passed to `on_key_error`. For an error from the evaluation, the latches are still held
+    /// during that call.
     async fn decide_and_write<C: TxnCommand, E>(
         &self,
         ctx: &RequestContext,
@@ -261,11 +275,12 @@ impl Storage {
                 self.sync_max_ts(&region).await?;
             }
             if turn.is_some() {
-                // After all that was waited for, this may be a thread for short work again.
+                // The task may have migrated back to the main runtime while it was waiting.
                 runtime::aside::turn().await;
             }
             let Some(Decidable { snapshot, term, has_lease }) = inner.to_decide_on(&region)? else {
-                // It leads and has not applied anything of its term: whoever asks it waits for that.
+                // The leader has not applied an entry in its term yet. A read index request waits
+                // for that.
                 self.view_by_index(ctx).await?;
                 continue;
             };
@@ -280,8 +295,9 @@ impl Storage {
             let ran = command.run(&*snapshot, &executor.memory);
             let writes = matches!(&ran, Ok(outcome) if !outcome.changes.is_empty());
             if !writes && !has_lease {
-                // What is proposed for a term that is over comes to nothing. An answer without a proposal must not come from
-                // somebody who has been deposed without knowing it.
+                // A proposal from a stale term is rejected, which protects writes. A response
+                // without a proposal has no such protection, so confirm that this peer is still the
+                // leader.
                 self.view_by_index(ctx).await?;
                 if inner.leads_in(region.id) != Some(term) {
                     continue;
@@ -302,7 +318,7 @@ impl Storage {
             let is_urgent = ctx.allowed_on_almost_full || !command.brings_data();
             let command = match collects_below {
                 None => Command::Changes(changes),
-                // Every replica raises its safe point when it applies this.
+                // Every replica raises its safe point when it applies this command.
                 Some(safe_point) => Command::Collect { safe_point, changes },
             };
             inner.propose_decided(Routed::new(region, command, is_urgent), term, decided).await?;
@@ -310,11 +326,14 @@ impl Storage {
         Ok(Ok(answer))
     }
 
-    /// From when this is called on nobody commits at `version` or below who has not begun to.
+    /// Raises `max_ts` to `version`, so that only transactions that are already committing can
+    /// still commit at or below it.
     ///
     /// # Errors
-    /// Inner: somebody has begun to, on a key of `range`, or no such version was given out yet. Outer: nobody knows whether
-    /// it was.
+    ///
+    /// Returns an inner key error if an in-flight lock in `range` may still commit at or below
+    /// `version`, or if the TSO has not allocated `version` yet. Returns an outer error if the
+    /// scheduler is unavailable and `version` cannot be validated.
     pub async fn txn_raise(
         &self,
         range: &KeyRange,
@@ -330,8 +349,8 @@ impl Storage {
         Ok(memory.check_no_lock(range, version))
     }
 
-    /// Makes sure that max_ts is not below what an earlier leader of the region has let be read: a transaction that chooses
-    /// its commit timestamp here would else commit in somebody's past.
+    /// Raises `max_ts` above all reads that earlier leaders of the region have served. Otherwise an
+    /// async commit or 1PC transaction could choose a commit timestamp below one of those reads.
     async fn sync_max_ts(&self, region: &Region) -> Result<()> {
         let executor = self.inner().executor();
         let Some(term) = self.inner().leads_in(region.id) else { return Ok(()) };
@@ -343,12 +362,12 @@ impl Storage {
             return Ok(());
         }
         let Some(timestamps) = &executor.timestamps else {
-            // Nobody else has ever served a read.
+            // Without a TSO this is a standalone store, so no other store has served reads.
             executor.synced().insert(region.id, term);
             return Ok(());
         };
         let now = timestamps.timestamp().await.map_err(|reason| {
-            let reason = format!("the scheduler gives no timestamp: {reason}");
+            let reason = format!("failed to get a timestamp from the scheduler: {reason}");
             RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }
         })?;
         self.learn_given(now).await?;
@@ -361,7 +380,7 @@ impl Storage {
         let error = match error {
             txn::Error::Engine(error) => error,
             other => engine::Error::Corrupt {
-                path: "transactional records".into(),
+                path: "transactional data".into(),
                 detail: other.to_string(),
             },
         };
@@ -370,7 +389,8 @@ impl Storage {
     }
 }
 
-/// The keys of a region as users name them. Bounds that are no transactional keys are no bounds: such regions hold none.
+/// Returns a region's range in user keys. A boundary that is not a memcomparable key is treated as
+/// unbounded, since such a region holds no transactional keys.
 pub fn user_range(region: &Region) -> KeyRange {
     let decode = |bound: &Bytes| key::decode_exact(bound).map(Bytes::from).unwrap_or_default();
     KeyRange { start: decode(&region.range.start), end: decode(&region.range.end) }

@@ -1,5 +1,5 @@
-//! Transactional records as they lie there, for who lists or repairs them: no version is read at, and nobody's commit is
-//! held back.
+//! Direct access to MVCC records, for callers that list or repair them. These reads have no
+//! timestamp and do not raise `max_ts`, so they do not affect commits.
 
 use std::sync::Arc;
 
@@ -10,11 +10,12 @@ use super::{Storage, View};
 use crate::{Error, Result, regions, txn_only::TxnOnly};
 
 impl Storage {
-    /// Looks at what is applied in a region that is led here, now. Of a long look, a part at a time: it runs on the calling
-    /// thread.
+    /// Calls `inspect` with a current snapshot of a region that this store leads. It runs on the
+    /// calling thread, so long scans should be split into batches.
     ///
     /// # Errors
-    /// As of raw reads.
+    ///
+    /// Returns the same errors as a raw read.
     pub async fn txn_look<T>(
         &self,
         ctx: &RequestContext,
@@ -25,10 +26,12 @@ impl Storage {
             .map_err(|error| self.txn_error(error))
     }
 
-    /// The same of the moment of `view`, for a look that may be long.
+    /// Like [`txn_inspect`](Storage::txn_inspect), but uses an existing `view`. It is synchronous,
+    /// so a long scan can run on a blocking thread.
     ///
     /// # Errors
-    /// As of raw reads.
+    ///
+    /// Returns the same errors as a raw read.
     pub fn txn_look_at<T>(
         &self,
         view: &View,
@@ -42,10 +45,12 @@ impl Storage {
             .map_err(|error| self.txn_error(error))
     }
 
-    /// Looks at what is applied on this store, whatever its regions are and whoever leads them.
+    /// Calls `inspect` with a snapshot of all data applied on this store, regardless of regions and
+    /// leadership.
     ///
     /// # Errors
-    /// Those of the engine, and the mode does not keep transactional data.
+    ///
+    /// Returns an error if the engine fails or the cluster does not hold transactional data.
     pub fn look_locally<T>(
         &self,
         ctx: &RequestContext,
@@ -56,10 +61,12 @@ impl Storage {
         self.with_txn_records(&*snapshot, look).map_err(|error| self.txn_error(error))
     }
 
-    /// Whether the user's keys of `range` lie in the region that a request is for; empty bounds are no bounds.
+    /// Checks that the user key range `range` is within the request's region. An empty bound means
+    /// unbounded.
     ///
     /// # Errors
-    /// `KeyNotInRegion`, and as of raw writes.
+    ///
+    /// Returns `KeyNotInRegion` if it is not, or the same routing errors as a raw write.
     pub fn check_txn_range(&self, ctx: &RequestContext, range: &KeyRange) -> Result<()> {
         let checks = self.inner().checks();
         self.inner().check_txn_read(ctx, &[])?;
@@ -73,7 +80,7 @@ impl Storage {
         Err(regions::key_not_in_region(&region, &key::encode(outside)))
     }
 
-    /// Calls `read` with a view of `snapshot` that holds no raw keys.
+    /// Calls `read` with a view of `snapshot` that hides raw keys.
     pub(super) fn with_txn_records<T>(
         &self,
         snapshot: &dyn Snapshot,
@@ -83,7 +90,8 @@ impl Storage {
         read(if self.ident().api == ApiMode::V2 { &txn_only } else { snapshot })
     }
 
-    /// The present moment of a region that is led here.
+    /// Takes a linearizable snapshot of a region that this store leads. Falls back to a read index
+    /// if the lease has expired.
     pub(super) async fn txn_snapshot(
         &self,
         ctx: &RequestContext,

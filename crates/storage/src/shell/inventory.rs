@@ -1,4 +1,5 @@
-//! What a running store knows of its cluster, and what it does when others are lost.
+//! Disaster recovery operations on a running store: taking its inventory, and recovering regions
+//! that have lost quorum.
 
 use raftstore::store::RequestKind;
 use types::{Inventory, RegionEpoch, RegionId};
@@ -7,17 +8,18 @@ use super::{Proposal, Storage, proposal::Slot};
 use crate::{Result, inventory};
 
 impl Storage {
-    /// Everything that this store knows of its cluster. Looks through the states of all regions, on the calling thread.
+    /// Returns this store's inventory. Scans the state of every region on the calling thread.
     ///
     /// # Errors
-    /// The engine or the log failed, or is damaged.
+    ///
+    /// Returns an error if the engine or Raft log is unreadable or corrupt.
     pub fn inventory(&self) -> Result<Inventory> {
         let replicated = self.inner().replicated();
         inventory::take(replicated.engine(), replicated.log(), self.seen()?)
     }
 
-    /// Has a region brought back that has lost its majority: [`RequestKind::GoOnAlone`], [`RequestKind::BeginEmpty`]. Is ready
-    /// when that has begun.
+    /// Recovers a region that has lost its quorum. `kind` is [`RequestKind::GoOnAlone`] or
+    /// [`RequestKind::BeginEmpty`]. The proposal completes once recovery has started.
     pub fn recover_region(
         &self,
         region: RegionId,

@@ -1,4 +1,5 @@
-//! Latches for commands that run concurrently: who waits is a future, who holds is a guard.
+//! Async per-key latches, which serialize concurrent commands on the same keys. Acquiring latches
+//! is a future that resolves to a guard.
 
 use std::{
     fmt,
@@ -12,7 +13,7 @@ use types::Bytes;
 
 use super::parking::Parking;
 
-/// The latches of a store. Clones are the same.
+/// The latch table of a store. Clones share the table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LatchTable(Arc<Mutex<Table>>);
 
@@ -20,14 +21,16 @@ pub(super) struct LatchTable(Arc<Mutex<Table>>);
 struct Table {
     latches: Latches,
     last: u64,
-    /// Commands that wait, or have waited and may go on.
+    /// The commands that are waiting for latches, including those that were notified but not yet
+    /// polled.
     parking: Parking,
 }
 
-/// Latches that are held, or a place in the queue for them. Given back when the last clone is dropped.
+/// A guard for latches that are held or queued for. They are released when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub(super) struct Latched(
-    #[expect(dead_code, reason = "held until it is dropped")] Arc<LatchGuard>,
+    #[expect(dead_code, reason = "only held for its Drop impl")] Arc<LatchGuard>,
 );
 
 struct LatchGuard {
@@ -36,7 +39,7 @@ struct LatchGuard {
 }
 
 impl LatchTable {
-    /// Waits until nobody else has a latch of any of `keys`.
+    /// Waits until the latches of all `keys` are acquired.
     pub(super) async fn acquire(&self, keys: Vec<Bytes>) -> Latched {
         let (id, has_all) = {
             let mut table = self.table();
@@ -52,7 +55,7 @@ impl LatchTable {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Nothing panics between two changes that belong together.
+        // Poisoning is harmless, because no panic can leave the table partially updated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -94,11 +97,11 @@ mod tests {
         let table = LatchTable::default();
         let mut cx = Context::from_waker(Waker::noop());
         let Poll::Ready(first) = pin!(table.acquire(keys(&["a", "b"]))).poll(&mut cx) else {
-            panic!("nobody else is there")
+            panic!("uncontended latches should be acquired immediately")
         };
         let mut second = pin!(table.acquire(keys(&["b", "c"])));
         assert!(second.as_mut().poll(&mut cx).is_pending());
-        // A proposal that is under way holds them as well as its caller.
+        // An in-flight proposal holds the latches in addition to its caller.
         let proposed = first.clone();
         drop(first);
         assert!(second.as_mut().poll(&mut cx).is_pending());
@@ -111,7 +114,7 @@ mod tests {
         let table = LatchTable::default();
         let mut cx = Context::from_waker(Waker::noop());
         let Poll::Ready(first) = pin!(table.acquire(keys(&["a"]))).poll(&mut cx) else {
-            panic!("nobody else is there")
+            panic!("uncontended latches should be acquired immediately")
         };
         {
             let mut second = pin!(table.acquire(keys(&["a", "b"])));

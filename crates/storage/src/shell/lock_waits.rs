@@ -1,4 +1,5 @@
-//! Requests that wait for a lock of another transaction: who waits is a future, who releases a lock wakes one of them.
+//! Wait queues for pessimistic lock requests that are blocked by another transaction. Releasing a
+//! lock wakes one waiter.
 
 use std::{
     fmt,
@@ -11,7 +12,7 @@ use types::{Bytes, TimeStamp};
 
 use super::parking::Parking;
 
-/// The requests of a store that wait. Clones are the same.
+/// The lock wait queues of a store. Clones share the queues.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WaitTable(Arc<Mutex<Table>>);
 
@@ -22,24 +23,26 @@ struct Table {
     parking: Parking,
 }
 
-/// A request that found a lock and waits for it to go. Dropped, it waits no longer.
+/// A request's entry in the wait queue of a lock. Dropping it leaves the queue.
 pub(super) struct LockWait {
-    /// The lock.
+    /// The lock that blocks the request.
     pub(super) locked: Box<LockInfo>,
     id: u64,
     table: WaitTable,
 }
 
 impl LockWait {
-    /// Waits until it is this request's turn: the lock has gone, perhaps. The request is to be made again, and whoever
-    /// does not get the lock then lets the next one have its turn ([`Storage::wake_next`](super::Storage::wake_next)).
+    /// Waits until this request is woken because the lock may have been released. The caller should
+    /// retry the request. If it does not take the lock, it must wake the next waiter with
+    /// [`Storage::wake_next`](super::Storage::wake_next).
     pub(super) async fn turn(&mut self) {
         poll_fn(|cx| self.table.table().parking.poll(self.id, cx)).await;
     }
 }
 
 impl WaitTable {
-    /// A request of `start_ts` waits from now on. Its latches are still held: nobody has released the lock meanwhile.
+    /// Queues a request of transaction `start_ts`. The caller must still hold its latches, so that
+    /// it cannot miss the lock's release.
     pub(super) fn wait(&self, locked: Box<LockInfo>, start_ts: TimeStamp) -> LockWait {
         let mut table = self.table();
         table.last += 1;
@@ -48,7 +51,7 @@ impl WaitTable {
         LockWait { locked, id, table: self.clone() }
     }
 
-    /// The lock of a key has gone: wakes whose turn it is.
+    /// Wakes the next waiter for `key` after its lock was released.
     pub(super) fn wake_next(&self, key: &Bytes) {
         let waker = {
             let mut table = self.table();
@@ -59,18 +62,18 @@ impl WaitTable {
         }
     }
 
-    /// Whether nobody waits for anything.
+    /// Returns whether there are no waiters.
     pub(super) fn is_empty(&self) -> bool {
         self.table().waits.is_empty()
     }
 
-    /// How many wait.
+    /// Returns the number of waiters.
     pub(super) fn len(&self) -> usize {
         self.table().waits.len()
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        // Nothing panics between two changes that belong together.
+        // Poisoning is harmless, because no panic can leave the table partially updated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -82,7 +85,7 @@ impl Drop for LockWait {
             table.waits.leave(self.id);
             table.parking.leave(self.id)
         };
-        // It will not make use of it.
+        // This waiter will not use its wakeup, so pass it on.
         if had_its_turn {
             self.table.wake_next(&self.locked.key);
         }
@@ -125,7 +128,7 @@ mod tests {
         let mut other = table.wait(locked("b"), TimeStamp(5));
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(!has_turn(&mut young) && !has_turn(&mut other));
-        // It was woken and gives up before it has noticed.
+        // The oldest waiter is cancelled before it observes its wakeup.
         drop(old);
         assert!(has_turn(&mut young));
         assert!(!table.is_empty());

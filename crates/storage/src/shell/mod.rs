@@ -1,4 +1,4 @@
-//! What owns threads, waits and reads clocks in this crate.
+//! The I/O shell of this crate. Only these modules start threads, wait or read clocks.
 
 mod driven;
 mod executor;

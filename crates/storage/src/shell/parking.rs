@@ -1,11 +1,11 @@
-//! Futures that wait until somebody names them.
+//! A wait list for futures that are notified by ID.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     task::{Context, Poll, Waker},
 };
 
-/// Who waits, by numbers of the caller's, and who was named meanwhile.
+/// Tracks waiting futures and pending notifications by caller-assigned IDs.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
     named: BTreeSet<u64>,
@@ -13,7 +13,8 @@ pub(super) struct Parking {
 }
 
 impl Parking {
-    /// Whether `id` was named; it is not any more then. Else it is woken when it is.
+    /// Consumes a pending notification for `id`. If there is none, registers the waker and returns
+    /// `Pending`.
     pub(super) fn poll(&mut self, id: u64, cx: &Context<'_>) -> Poll<()> {
         if self.named.remove(&id) {
             self.wakers.remove(&id);
@@ -23,13 +24,13 @@ impl Parking {
         Poll::Pending
     }
 
-    /// Names `id`. Who is returned is to be woken, after locks are released.
+    /// Notifies `id`. The caller must wake the returned waker after releasing its mutex.
     pub(super) fn name(&mut self, id: u64) -> Option<Waker> {
         self.named.insert(id);
         self.wakers.remove(&id)
     }
 
-    /// `id` waits no longer. Says whether it was named, and has not noticed.
+    /// Removes `id` from the list. Returns whether it had an unconsumed notification.
     pub(super) fn leave(&mut self, id: u64) -> bool {
         self.wakers.remove(&id);
         self.named.remove(&id)

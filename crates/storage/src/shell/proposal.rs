@@ -1,7 +1,8 @@
-//! The answer of a write that is under way.
+//! The pending result of an in-flight write.
 //!
-//! One allocation per write, the slot: its writer's end is a [`Ticket`] in the store, its reader's end a
-//! [`Proposal`]. A ticket that is dropped unanswered answers "undetermined" by itself, so that nobody waits for ever.
+//! Each write allocates one slot. The store completes the slot through a [`Ticket`], and the caller
+//! awaits it through a [`Proposal`]. A ticket that is dropped without a result completes with
+//! `Undetermined`, so the caller never hangs.
 
 use std::{
     fmt,
@@ -19,28 +20,31 @@ use types::RegionError;
 use super::{executor::Decided, storage::Inner};
 use crate::{Error, Latching, Result, Swapped, command::Answer, raw::Routed};
 
-/// A write that was proposed, and its answer to come. A future of any runtime, or [`wait`](Proposal::wait).
+/// A proposed write. Await it on any runtime, or block on it with [`wait`](Proposal::wait).
 ///
-/// The command waits for its region, behind all commands proposed before, when the call that made this returns; only
-/// the very first writes of a v1 cluster are proposed later, when the key-mode latch has answered and this is polled.
-/// Dropping it does not take the command back.
+/// By the time a proposal is returned, its command is already queued for its region, behind all
+/// earlier commands. The exception is the first writes to a v1 cluster. They are only proposed once
+/// the key mode has been pinned and the proposal is polled. Dropping a proposal does not cancel its
+/// command.
 ///
 /// # Errors
-/// [`RegionError::Undetermined`]: the write may or may not be there. Every other error is definite: it is not there.
-#[must_use = "the answer says whether the write took place"]
+///
+/// Resolves to [`RegionError::Undetermined`] if the write may or may not have been applied. Any
+/// other error means that it was not applied.
+#[must_use = "the result reports whether the write was applied"]
 pub struct Proposal<T> {
     state: State,
     answer: PhantomData<fn() -> T>,
 }
 
 enum State {
-    /// It was never proposed.
+    /// The command was rejected before it was proposed.
     Refused(Error),
-    /// The scheduler is asked for the key mode before it is proposed.
+    /// The command is waiting for the scheduler to pin the key mode.
     Latching(Box<Latch>),
-    /// It is under way, or answered.
+    /// The command was proposed and is in flight or complete.
     Proposed(Arc<Slot>),
-    /// The answer was taken.
+    /// The result was returned to the caller.
     Finished,
 }
 
@@ -50,12 +54,13 @@ struct Latch {
     command: Option<Routed>,
 }
 
-/// What a proposal's answer is turned into. Implemented for the results of [`crate::Storage`]'s writes.
+/// A type that a command's result converts to. Implemented for the return types of
+/// [`crate::Storage`]'s writes.
 pub trait FromAnswer: sealed::Sealed + Sized {}
 
 impl<T: sealed::Sealed> FromAnswer for T {}
 
-/// In which term a read was granted.
+/// The term in which a read was granted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadTerm(pub(super) u64);
 
@@ -64,14 +69,14 @@ mod sealed {
 
     use super::{Answer, ReadTerm, Swapped};
 
-    /// Turns the store's answer into the caller's.
+    /// Converts a command result to the type that the caller expects.
     pub trait Sealed: Sized {
         #[doc(hidden)]
-        #[expect(private_interfaces, reason = "sealed: only this crate calls it")]
+        #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
         fn from_answer(answer: Answer) -> Option<Self>;
     }
 
-    #[expect(private_interfaces, reason = "sealed: only this crate calls it")]
+    #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for () {
         fn from_answer(answer: Answer) -> Option<()> {
             matches!(answer, Answer::Done).then_some(())
@@ -84,21 +89,21 @@ mod sealed {
         }
     }
 
-    #[expect(private_interfaces, reason = "sealed: only this crate calls it")]
+    #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for Swapped {
         fn from_answer(answer: Answer) -> Option<Swapped> {
             if let Answer::Swapped(swapped) = answer { Some(swapped) } else { None }
         }
     }
 
-    #[expect(private_interfaces, reason = "sealed: only this crate calls it")]
+    #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for Vec<Region> {
         fn from_answer(answer: Answer) -> Option<Vec<Region>> {
             if let Answer::Changed(regions) = answer { Some(regions) } else { None }
         }
     }
 
-    #[expect(private_interfaces, reason = "sealed: only this crate calls it")]
+    #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for u64 {
         fn from_answer(answer: Answer) -> Option<u64> {
             if let Answer::Removed(removed) = answer { Some(removed) } else { None }
@@ -106,7 +111,7 @@ mod sealed {
     }
 }
 
-/// Where an answer is put and waited for.
+/// A one-shot cell that passes a result from the store to the caller.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     content: Mutex<Content>,
@@ -122,20 +127,20 @@ enum Content {
 }
 
 impl Slot {
-    /// An empty slot, and the ticket by which it is answered.
+    /// Creates an empty slot and the ticket that completes it.
     pub(super) fn new() -> (Arc<Slot>, Ticket) {
         let slot = Arc::new(Slot::default());
         (slot.clone(), Ticket { slot: Some(slot), decided: None })
     }
 
-    /// The same; the ticket keeps `decided` until it has answered.
+    /// Like [`new`](Slot::new), but the ticket holds `guards` until it completes the slot.
     pub(super) fn keeping(decided: Decided) -> (Arc<Slot>, Ticket) {
         let slot = Arc::new(Slot::default());
         (slot.clone(), Ticket { slot: Some(slot), decided: Some(Box::new(decided)) })
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
-        // Nothing panics while it holds the lock, and every content is a whole one.
+        // Poisoning is harmless, because the content is only ever replaced as a whole.
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -159,21 +164,22 @@ impl Slot {
                 Poll::Pending
             }
             Content::Answered(answer) => Poll::Ready(answer),
-            Content::Taken => unreachable!("a proposal forgets its slot when it takes the answer"),
+            Content::Taken => unreachable!("slot polled after its result was taken"),
         }
     }
 }
 
-/// The store's end of a slot. Answers exactly once.
+/// The store's side of a slot. It completes the slot exactly once.
 #[derive(Debug)]
 pub(super) struct Ticket {
     slot: Option<Arc<Slot>>,
-    #[expect(dead_code, reason = "held until it is dropped")]
+    #[expect(dead_code, reason = "only held for its Drop impl")]
     decided: Option<Box<Decided>>,
 }
 
 impl Ticket {
-    /// Puts the answer; returns who is to be woken, so that many answers can be put before anybody runs.
+    /// Stores the result and returns the caller's waker. This allows completing many tickets before
+    /// waking any callers.
     pub(super) fn answer(mut self, answer: Result<Answer>) -> Option<Waker> {
         self.slot.take().and_then(|slot| slot.put(answer))
     }
@@ -182,29 +188,29 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let Some(slot) = self.slot.take() else { return };
-        if let Some(waker) = slot.put(Err(undetermined("the store stopped in the middle of it"))) {
+        if let Some(waker) = slot.put(Err(undetermined("the store stopped before the request completed"))) {
             waker.wake();
         }
     }
 }
 
-/// The answer to a write whose fate is not known.
+/// Returns the error for a write with an unknown outcome.
 pub(super) fn undetermined(reason: impl fmt::Display) -> Error {
     RegionError::Undetermined { reason: reason.to_string() }.into()
 }
 
 impl<T> Proposal<T> {
-    /// A proposal that was refused.
+    /// Creates a proposal that fails immediately with `error`.
     pub(super) fn refused(error: Error) -> Proposal<T> {
         Proposal { state: State::Refused(error), answer: PhantomData }
     }
 
-    /// A proposal under way, answered in `slot`.
+    /// Creates an in-flight proposal whose result will arrive in `slot`.
     pub(super) fn proposed(slot: Arc<Slot>) -> Proposal<T> {
         Proposal { state: State::Proposed(slot), answer: PhantomData }
     }
 
-    /// A proposal that waits for the key mode before its command is proposed.
+    /// Creates a proposal that waits for the key mode to be pinned before it proposes `command`.
     pub(super) fn latching(asking: Latching, storage: Arc<Inner>, command: Routed) -> Proposal<T> {
         let latch = Latch { asking, storage, command: Some(command) };
         Proposal { state: State::Latching(Box::new(latch)), answer: PhantomData }
@@ -212,7 +218,8 @@ impl<T> Proposal<T> {
 }
 
 impl<T: FromAnswer> Proposal<T> {
-    /// Blocks this thread until the answer is there. Not for asynchronous tasks.
+    /// Blocks the current thread until the result is available. Must not be called from async
+    /// tasks.
     pub fn wait(self) -> Result<T> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut cx = Context::from_waker(&waker);
@@ -250,7 +257,7 @@ impl<T: FromAnswer> Future for Proposal<T> {
                         let command = latch
                             .command
                             .take()
-                            .expect("a latch has its command until it has answered");
+                            .expect("command should be present until the key mode is pinned");
                         self.state = latch.storage.propose_latched::<T>(held, command).state;
                     }
                 },
@@ -260,11 +267,11 @@ impl<T: FromAnswer> Future for Proposal<T> {
                         return Poll::Pending;
                     };
                     let answer = answer.map(|answer| {
-                        T::from_answer(answer).expect("a command has its own answer")
+                        T::from_answer(answer).expect("result type should match the command")
                     });
                     return Poll::Ready(answer);
                 }
-                State::Finished => panic!("a proposal was polled after it had answered"),
+                State::Finished => panic!("proposal polled after completion"),
             }
         }
     }
@@ -273,8 +280,8 @@ impl<T: FromAnswer> Future for Proposal<T> {
 impl<T> fmt::Debug for Proposal<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match &self.state {
-            State::Refused(_) => "Refused",
-            State::Latching(_) => "Latching",
+            State::Refused(_) => "Rejected",
+            State::Latching(_) => "PinningKeyMode",
             State::Proposed(_) => "Proposed",
             State::Finished => "Finished",
         };

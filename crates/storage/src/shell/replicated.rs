@@ -1,7 +1,7 @@
-//! The write path: commands become entries of their region's log.
+//! The write path, which proposes commands to their region's Raft log.
 //!
-//! A region with one voter takes the same way: its log is the journal of the engine, and one sync of it answers all
-//! writes that came together (docs/walks/put.md).
+//! A single-voter region uses the same path. Its Raft log serves as the engine's WAL, and one fsync
+//! acknowledges all writes in a group commit (docs/walks/put.md).
 
 use std::{
     fmt, io,
@@ -41,25 +41,25 @@ use crate::{
     machine::CommandMachine, raw::Routed,
 };
 
-/// What a replicated store is made of, beside its engine.
+/// The components of a replicated store, other than its engine.
 pub struct Replication {
-    /// The store's settings.
+    /// The raftstore configuration.
     pub config: StoreConfig,
-    /// The interval of its ticks.
+    /// The Raft tick interval.
     pub tick: std::time::Duration,
-    /// The log of all regions.
+    /// The Raft log shared by all regions.
     pub log: RaftLog,
-    /// Its other end.
+    /// The write half of the Raft log.
     pub log_writer: raft_log::RaftLogWriter,
-    /// The files of region snapshots.
+    /// The storage for region snapshot files.
     pub snapshots: Snapshots,
-    /// The way to other stores.
+    /// The transport for messages to other stores.
     pub transport: Arc<dyn Transport>,
-    /// Who hears of what happens.
+    /// The listener for store events, such as region reports and splits.
     pub events: Arc<dyn Events>,
-    /// Draws election timeouts.
+    /// The random number generator for election timeouts.
     pub rng: Rng,
-    /// What the disk has room for.
+    /// Reports whether the disk has enough free space.
     pub disk_room: LookAtDisk,
 }
 
@@ -69,46 +69,50 @@ impl fmt::Debug for Replication {
     }
 }
 
-/// The way into the replicated store of a [`Storage`](super::Storage): for messages of other stores, and for what the
-/// scheduler wants. Clones are the same way. No call blocks.
+/// A handle to the raftstore of a [`Storage`](super::Storage). It delivers messages from other
+/// stores and operator steps from the scheduler. Clones refer to the same store, and no method
+/// blocks.
 #[derive(Clone, Debug)]
 pub struct RaftHandle(pub(super) StoreHandle<Answer, Ticket>);
 
 impl RaftHandle {
-    /// Does what the scheduler wants. Nobody waits; what can't be done is asked for again.
+    /// Submits an admin request from the scheduler without waiting for the result. The scheduler
+    /// retries requests that fail.
     pub fn admin(&self, region: RegionId, epoch: RegionEpoch, kind: RequestKind) {
         self.0.admin(region, epoch, kind);
     }
 
-    /// Has every region reported that is led here.
+    /// Triggers a heartbeat for every region that this store leads.
     pub fn report_all(&self) {
         self.0.report_all();
     }
 
-    /// Has others lead what this store leads, since it is about to stop, and `stopping` with it: [`Events::handed_over`]
-    /// says when that is done.
+    /// Transfers all leaders away from this store before it shuts down. The stores in `stopping`
+    /// are also shutting down and are not chosen as transferees. [`Events::handed_over`] is called
+    /// on completion.
     pub fn hand_over(&self, stopping: Vec<StoreId>) {
         self.0.hand_over(stopping);
     }
 
-    /// A region as the scheduler knows it, as [`Events::ask_region`] wanted.
+    /// Delivers the region that was fetched from the scheduler for [`Events::ask_region`].
     pub fn region_known(&self, region: Region) {
         self.0.region_known(region);
     }
 
-    /// What [`Events::resolve`] wanted: commits are over up to `ts`, but in the regions with keys of `held`.
+    /// Delivers the lock scan result for [`Events::resolve`]. The resolved timestamp may advance to
+    /// `ts`, except in regions that overlap the ranges in `held`.
     pub(super) fn resolve(&self, since: u64, ts: TimeStamp, held: Vec<(KeyRange, TimeStamp)>) {
         self.0.resolve(since, ts, held);
     }
 
-    /// Stops the store if `error` is one that it can't go on after.
+    /// Stops the store if `error` is fatal.
     pub(super) fn on_engine_error(&self, error: &engine::Error) {
         if error.class() == ErrorClass::Fatal {
             self.0.fail(raftstore::Error::Engine(error.clone()));
         }
     }
 
-    /// What is known of the peers of this store.
+    /// Returns the published state of this store's peers.
     pub fn views(&self) -> &Arc<Views> {
         self.0.views()
     }
@@ -128,7 +132,7 @@ impl Inbox for RaftHandle {
     }
 }
 
-/// The replicated half of a store.
+/// The replication layer of a store, which wraps the raftstore.
 pub(super) struct Replicated {
     engine: Arc<dyn Engine>,
     pub(super) handle: RaftHandle,
@@ -136,9 +140,9 @@ pub(super) struct Replicated {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) key_mode: Arc<KeyModeCell>,
     log: RaftLog,
-    /// Whether the scheduler remembers the key mode beside this store.
+    /// Whether a scheduler also persists the key mode.
     has_latch: bool,
-    /// That were proposed.
+    /// The number of commands proposed.
     commands: AtomicU64,
 }
 
@@ -148,8 +152,9 @@ impl fmt::Debug for Replicated {
     }
 }
 
-/// Where regions may be cut. A store that has just begun to lead may not know yet what the cluster holds: raw keys can be cut
-/// anywhere, and the versions of a key must stay together.
+/// Returns the key encoding that split keys must respect. Raw keys can be split anywhere, but all
+/// MVCC versions of a key must stay in one region. A new leader may not know the key mode yet, and
+/// then assumes transactional data.
 fn key_form(api: ApiMode, held: Option<KeyMode>) -> KeyForm {
     match (api, held) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => KeyForm::Raw,
@@ -201,7 +206,8 @@ impl Replicated {
         Ok(Replicated { engine, handle, shell, clock, key_mode, log, has_latch, commands })
     }
 
-    /// The same without threads: somebody else has the store's machines.
+    /// Like [`start`](Replicated::start), but starts no threads. The store's state machines are
+    /// driven externally.
     pub(super) fn driven(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
@@ -214,12 +220,12 @@ impl Replicated {
         Replicated { engine, handle, shell, clock, key_mode, log, has_latch, commands }
     }
 
-    /// Proposes a command to the region for which it was checked; only in `term`, if it was decided by what was applied
-    /// in that.
+    /// Proposes a command to the region that it was checked against. If `term` is set, the command
+    /// was evaluated against the state in that term and is rejected in any other.
     pub(super) fn propose(&self, routed: &Routed, term: Option<u64>, ticket: Ticket) {
         let Routed { region, command, is_urgent } = routed;
         let keys = command.key_bounds().unwrap_or_else(|| {
-            // A batch of nothing is still written by the leader only.
+            // An empty batch has no keys, but must still go through the leader.
             (region.range.start.clone(), region.range.start.clone())
         });
         let entry = entry::encode(command);
@@ -229,8 +235,8 @@ impl Replicated {
         self.handle.0.ask(region.id, region.epoch, kind, ticket);
     }
 
-    /// Writes down what the scheduler has decided, once. If that gets lost, the scheduler is asked again; if there is none,
-    /// it must not get lost.
+    /// Persists the pinned key mode, unless that was already done. The write is only fsynced if
+    /// there is no scheduler. Otherwise a lost record can be fetched again.
     pub(super) fn record_key_mode(&self, mode: KeyMode) -> engine::Result<()> {
         if self.key_mode.is_recorded() {
             return Ok(());
@@ -245,26 +251,27 @@ impl Replicated {
         Ok(())
     }
 
-    /// Asks the leader whether a read may see the state; the slot is answered when it may.
+    /// Requests a read index. The returned slot completes when the read may take its snapshot.
     pub(super) fn ask(&self, region: &Region, replica_read: bool) -> Arc<Slot> {
         let (slot, ticket) = Slot::new();
         self.handle.0.read((region.id, region.epoch), replica_read, ticket);
         slot
     }
 
-    /// The same for a transaction that reads at `ts`, at any member.
+    /// Requests a read index for a transactional read at `ts`, on the leader or a follower.
     pub(super) fn ask_at(&self, region: &Region, ts: TimeStamp) -> Arc<Slot> {
         let (slot, ticket) = Slot::new();
         self.handle.0.read_at((region.id, region.epoch), ts, ticket);
         slot
     }
 
-    /// Has a region cut.
+    /// Proposes a region split.
     pub(super) fn ask_split(&self, region: &Region, kind: RequestKind, ticket: Ticket) {
         self.handle.0.ask(region.id, region.epoch, kind, ticket);
     }
 
-    /// What is applied now. `None`: this peer does not lead, or has not applied everything that earlier leaders have left.
+    /// Takes a snapshot of the applied state to evaluate a command against. Returns `None` if this
+    /// peer is not the leader, or has not yet applied all entries from earlier terms.
     pub(super) fn to_decide_on(&self, region: RegionId) -> engine::Result<Option<Decidable>> {
         let views = self.handle.views();
         let moment = views.moment();
@@ -282,12 +289,13 @@ impl Replicated {
         &self.log
     }
 
-    /// What is applied now.
+    /// Takes a snapshot of the applied state.
     pub(super) fn snapshot(&self) -> engine::Result<Arc<dyn Snapshot>> {
         self.engine.snapshot()
     }
 
-    /// A snapshot for a read that was granted in a term, and the region in it.
+    /// Takes the snapshot for a read that was granted in `term`. Also returns the region as of that
+    /// snapshot.
     pub(super) fn granted(
         &self,
         region: &Region,
@@ -298,7 +306,8 @@ impl Replicated {
         let before = replica();
         let snapshot = self.engine.snapshot()?;
         match check_read(&*snapshot, region.id, region.epoch.version, term) {
-            // The engine shows a part of what a snapshot of the region is replacing.
+            // A Raft snapshot is being installed, so the engine may hold partial data for the
+            // region.
             Ok(_) if before.is_none() || before != replica() => {
                 let leader = views.find(region.id).and_then(|view| view.leader);
                 Err(RegionError::NotLeader { region: region.id, leader }.into())
@@ -309,10 +318,11 @@ impl Replicated {
         }
     }
 
-    /// Removes a range of stored keys from this store alone, on a thread of its own.
+    /// Deletes a range of stored keys from this store only, bypassing Raft. Runs on a new thread.
     ///
     /// # Errors
-    /// The machine gives no thread.
+    ///
+    /// Returns an error if the thread cannot be spawned.
     pub(super) fn destroy(&self, range: KeyRange) -> io::Result<Arc<Slot>> {
         let (engine, handle) = (Arc::clone(&self.engine), self.handle.clone());
         let (slot, ticket) = Slot::new();
@@ -320,7 +330,7 @@ impl Replicated {
             let mut families = Cf::ALL.into_iter().filter(|_| !range.is_empty());
             let removed = families.try_for_each(|cf| engine.delete_range(cf.into(), &range));
             let done = removed.and_then(|()| engine.sync());
-            // Some of it may be gone.
+            // Part of the range may already be deleted, so the outcome is undetermined.
             let answer = done.map(|()| Answer::Done).map_err(|error| {
                 handle.on_engine_error(&error);
                 undetermined(error)
@@ -332,7 +342,7 @@ impl Replicated {
         Ok(slot)
     }
 
-    /// Why the store has stopped, as an answer.
+    /// Returns the error to respond with if the store has stopped after a failure.
     pub(super) fn stopped(&self) -> Option<engine::Error> {
         let cause = Arc::new(to_engine(self.handle.0.failure()?));
         Some(engine::Error::Poisoned { cause })
@@ -380,13 +390,13 @@ impl Waiter<Answer> for Ticket {
     }
 }
 
-/// The engine's form of what has stopped a store.
+/// Converts a fatal raftstore error to an engine error.
 pub(crate) fn to_engine(error: &raftstore::Error) -> engine::Error {
     match error {
         raftstore::Error::Engine(error) => error.clone(),
         raftstore::Error::Log(raft_log::Error::Failed(error)) => error.clone(),
         other => engine::Error::Corrupt {
-            path: Path::new("the store").to_owned(),
+            path: Path::new("store data").to_owned(),
             detail: other.to_string(),
         },
     }

@@ -1,6 +1,8 @@
-//! Up to where commits are over on this store: what the replicated half asks, for the past that followers show.
+//! Computes resolved timestamps, at or below which no transaction can still commit. The raftstore
+//! needs them to serve stale reads on followers.
 //!
-//! The order is that of a read: `max_ts` first, then the locks that are under way, then a snapshot.
+//! The steps run in the same order as for a read: raise `max_ts`, check the in-memory locks, and
+//! then take a snapshot.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use types::{ApiMode, KeyMode, KeyRange, TimeStamp};
 use super::Storage;
 use crate::Result;
 
-/// The transactions of a store.
+/// Gives the raftstore access to the store's `max_ts` and in-memory locks.
 #[derive(Debug)]
 pub(super) struct Transactions(pub(super) Arc<Concurrency>);
 
@@ -23,7 +25,8 @@ impl Commits for Transactions {
 }
 
 impl Storage {
-    /// The kind of data that this store is limited to. `None`: it holds both kinds, or the first write has not decided yet.
+    /// Returns the key mode that this store is limited to. Returns `None` if it holds both kinds of
+    /// data, or if the mode is not pinned yet.
     fn only_kind(&self) -> Option<KeyMode> {
         match self.ident().api {
             ApiMode::V1 => self.key_mode(),
@@ -32,14 +35,16 @@ impl Storage {
         }
     }
 
-    /// Whether this store is known to serve transactions.
+    /// Returns whether this store is known to serve transactions.
     pub fn has_transactions(&self) -> bool {
         self.ident().api == ApiMode::V2 || self.only_kind() == Some(KeyMode::Txn)
     }
 
-    /// A timestamp for [`resolve`](Storage::resolve). `None`: the scheduler does not respond.
+    /// Fetches a TSO timestamp for [`resolve`](Storage::resolve). Returns `None` if the scheduler
+    /// is unavailable.
     ///
-    /// As in TiKV, the resolved timestamp advances whatever the data are. Clients take 0 for "unknown".
+    /// As in TiKV, the resolved timestamp advances regardless of the kind of data, because clients
+    /// interpret 0 as unknown.
     pub async fn ts_to_resolve(&self) -> Option<TimeStamp> {
         let timestamps = self.inner().executor().timestamps.as_ref()?;
         let ts = timestamps.timestamp().await.ok()?;
@@ -47,19 +52,22 @@ impl Storage {
         Some(ts)
     }
 
-    /// Tells the replicated half, which has asked after the tick `since`, in which of the regions that are led here somebody
-    /// may still commit at or below `ts`, a timestamp that was drawn after that. Reads all locks of these regions on the calling
-    /// thread.
+    /// Finds the regions led by this store in which a transaction may still commit at or below
+    /// `ts`, and reports them to the raftstore. `since` is the tick at which the raftstore
+    /// requested the scan, and `ts` must have been fetched after that request. Scans all locks in
+    /// these regions on the calling thread.
     ///
     /// # Errors
-    /// The engine failed.
+    ///
+    /// Returns an error if the engine fails.
     pub fn resolve(&self, since: u64, ts: TimeStamp) -> Result<()> {
         let replicated = self.inner().replicated();
         let memory = self.inner().executor().memory();
         memory.raise_max_ts(ts);
         let under_way = memory.open_at(&KeyRange::all(), ts);
         let snapshot = replicated.snapshot()?;
-        // This check follows the snapshot, because the first write may decide the kind at any time.
+        // Check the key mode after taking the snapshot, because the first write may pin it at any
+        // time.
         if self.only_kind() == Some(KeyMode::Raw) {
             // No transaction can ever commit here, and the lock column family may hold raw values.
             replicated.handle.resolve(since, ts, Vec::new());
@@ -76,8 +84,9 @@ impl Storage {
         Ok(())
     }
 
-    /// Up to where everything is here that is ever committed under the stored keys of `range`, as far as they are on this
-    /// store; zero: nobody knows.
+    /// Returns the lowest resolved timestamp of the local regions that overlap the stored key range
+    /// `range`, or zero if it is unknown. This store has applied all commits up to that timestamp
+    /// in those regions.
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         self.raft().views().resolved_ts(range)
     }

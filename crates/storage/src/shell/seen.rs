@@ -1,4 +1,4 @@
-//! What a running store has seen of ids and timestamps.
+//! Reports and persists the highest IDs and timestamps that a running store has seen.
 
 use types::{Seen, TimeStamp};
 
@@ -6,17 +6,19 @@ use super::Storage;
 use crate::{Result, seen};
 
 impl Storage {
-    /// What this store has seen, for a scheduler that may have forgotten it. Looks through the states of all regions and what
-    /// is not applied of their logs, on the calling thread.
+    /// Returns this store's ID and timestamp high-water marks, for a scheduler that has lost its
+    /// state. Scans all region states and unapplied log entries on the calling thread.
     ///
     /// # Errors
-    /// The engine or the log failed, or is damaged.
+    ///
+    /// Returns an error if the engine or Raft log is unreadable or corrupt.
     pub fn seen(&self) -> Result<Seen> {
         let (replicated, executor) = (self.inner().replicated(), self.inner().executor());
         let on_disk = seen::seen_on_disk(replicated.engine(), replicated.log())?;
         let latest = executor.ts_limit.latest().max(executor.memory().max_ts());
         Ok(Seen {
-            // Clients may come with later ones, but whether the scheduler has given those out nobody knows.
+            // Clients may have sent higher timestamps, but those are not known to come from the
+            // TSO.
             timestamp: on_disk.timestamp.max(executor.ts_limit.given()),
             timestamp_bound: executor.seen_before.max(latest),
             key_mode: on_disk.key_mode.or(self.key_mode()),
@@ -24,13 +26,17 @@ impl Storage {
         })
     }
 
-    /// Writes down that the scheduler has given out `ts`: should the power go, and the scheduler have forgotten it, nobody
-    /// commits in the past of what was read. For a timer ([`RECORD_INTERVAL`](crate::RECORD_INTERVAL)), with what
-    /// [`ts_to_resolve`](Storage::ts_to_resolve) returns, from the cluster's level [`Seen::RECORDED_SINCE`] on. Syncs the
-    /// engine, on the calling thread.
+    /// Durably records that the TSO has allocated `ts`. If the store crashes and the scheduler
+    /// loses its state, this keeps new transactions from committing below reads that were already
+    /// served.
+    ///
+    /// Call this every [`RECORD_INTERVAL`](crate::RECORD_INTERVAL) with the result of
+    /// [`ts_to_resolve`](Storage::ts_to_resolve), once the cluster has reached feature level
+    /// [`Seen::RECORDED_SINCE`]. It fsyncs the engine on the calling thread.
     ///
     /// # Errors
-    /// The engine failed.
+    ///
+    /// Returns an error if the engine fails.
     pub fn record_seen(&self, ts: TimeStamp) -> Result<()> {
         seen::write(self.inner().replicated().engine(), ts)?;
         self.inner().executor().ts_limit.cover(seen::bound_after_crash(ts));

@@ -1,4 +1,4 @@
-//! Splits that a client asks for and waits for.
+//! Region splits requested by clients.
 
 use raftstore::{SplitChild, store::RequestKind};
 use types::{Bytes, Region, RequestContext};
@@ -7,11 +7,13 @@ use super::{Proposal, Storage, proposal::Slot};
 use crate::{Result, regions};
 
 impl Storage {
-    /// The region that a request is for, and those of `keys` (in stored form) at which it can be cut, in order, each once:
-    /// all but its own first key.
+    /// Validates a split request. Returns the region and the split keys, which are sorted and
+    /// deduplicated and exclude the region's start key. `keys` must be in stored encoding.
     ///
     /// # Errors
-    /// `KeyNotInRegion`, and as of raw writes.
+    ///
+    /// Returns `KeyNotInRegion` if a key is outside the region, or the same routing errors as a raw
+    /// write.
     pub fn check_split(
         &self,
         ctx: &RequestContext,
@@ -27,7 +29,7 @@ impl Storage {
         Ok((Region::clone(&region), keys))
     }
 
-    /// Cuts `region`, which is led here, and answers what has come of it, in the order of keys.
+    /// Splits `region`, which this store must lead. Resolves to the resulting regions in key order.
     pub fn split(&self, region: &Region, children: Vec<SplitChild>) -> Proposal<Vec<Region>> {
         let (slot, ticket) = Slot::new();
         self.inner().replicated().ask_split(region, RequestKind::Split { children }, ticket);

@@ -1,4 +1,5 @@
-//! The front of a store: reads, writes, start and stop.
+//! [`Storage`], the entry point for reading and writing a store's data, and for starting and
+//! stopping the store.
 
 use std::{
     fmt,
@@ -31,13 +32,15 @@ use crate::{
     seen,
 };
 
-/// Whom a storage asks.
+/// The scheduler services that a [`Storage`] depends on.
 #[derive(Default)]
 pub struct StorageOptions {
-    /// Asked before the first write in mode v1. `None`: this store decides alone (no scheduler).
+    /// Pins the key mode before the first write in API mode v1. If `None`, there is no scheduler
+    /// and the store decides on its own.
     pub latch: Option<Arc<dyn KeyModeLatch>>,
-    /// Asked before a transaction is let choose its commit timestamp here for the first time in a term. `None`: no other
-    /// store has ever led a region.
+    /// The TSO. It is used to validate request timestamps, and to sync `max_ts` before the first
+    /// async commit in each leader term. `None` is only valid if no other store has ever led a
+    /// region.
     pub timestamps: Option<Arc<dyn Timestamps>>,
 }
 
@@ -47,10 +50,10 @@ impl fmt::Debug for StorageOptions {
     }
 }
 
-/// The data of a store. Clones share it.
+/// A handle to a store's data. Clones share the store.
 ///
-/// Writes return a [`Proposal`], a future that needs no runtime. End it with [`shutdown`](Storage::shutdown); dropping
-/// the last clone does the same.
+/// Writes return a [`Proposal`], a future that works on any runtime. Stop the store with
+/// [`shutdown`](Storage::shutdown), or by dropping the last clone.
 #[derive(Clone, Debug)]
 pub struct Storage {
     inner: Arc<Inner>,
@@ -62,25 +65,28 @@ pub(super) struct Inner {
     replicated: Replicated,
     latch: Option<Arc<dyn KeyModeLatch>>,
     executor: Executor,
-    /// Where the removal of expired keys goes on: a region's first key, and a place in it.
+    /// Where the TTL sweep resumes: a region's start key and a position within that region.
     sweep: Mutex<Option<(Bytes, Option<Cursor>)>>,
 }
 
-/// What a transactional command is decided on.
+/// The leader's applied state, against which a transactional command is evaluated.
 pub(super) struct Decidable {
-    /// What is applied.
+    /// A snapshot of the applied state.
     pub(super) snapshot: Arc<dyn Snapshot>,
-    /// The term in which what is decided is to be proposed.
+    /// The leader's term. The command's changes must be proposed in this term.
     pub(super) term: u64,
-    /// Whether nobody else can have led when the snapshot was taken.
+    /// Whether the leader held a valid lease when the snapshot was taken.
     pub(super) has_lease: bool,
 }
 
 impl Storage {
-    /// Opens the data of a store that was bootstrapped ([`crate::identity::bootstrap`]), and starts its threads.
+    /// Opens a store that was bootstrapped with [`crate::identity::bootstrap`], and starts its
+    /// threads.
     ///
     /// # Errors
-    /// [`engine::Error::Corrupt`] if there is no identity; the machine gives no thread.
+    ///
+    /// Returns [`engine::Error::Corrupt`] if the store has no identity. Also fails if a thread
+    /// cannot be spawned.
     pub fn open(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
@@ -97,10 +103,12 @@ impl Storage {
         Ok(Storage::new(ident, replicated, options, (memory, seen_before), safe_point))
     }
 
-    /// The same without threads: somebody else has the machines of the store.
+    /// Like [`open`](Storage::open), but starts no threads. The store's state machines are driven
+    /// externally.
     ///
     /// # Errors
-    /// [`engine::Error::Corrupt`] if there is no identity.
+    ///
+    /// Returns [`engine::Error::Corrupt`] if the store has no identity.
     pub fn driven(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
@@ -138,71 +146,78 @@ impl Storage {
         &self.inner
     }
 
-    /// Who this store is.
+    /// Returns this store's identity.
     pub fn ident(&self) -> &StoreIdent {
         &self.inner.ident
     }
 
-    /// Refuses a request that is meant for another cluster: for those that name no region.
+    /// Checks the cluster ID of a request that does not target a region.
     ///
     /// # Errors
-    /// [`Error::ClusterMismatch`].
+    ///
+    /// Returns [`Error::ClusterMismatch`] if the request is for another cluster.
     pub fn check_cluster(&self, ctx: &RequestContext) -> Result<()> {
         self.inner.checks.regions.check_cluster(ctx)
     }
 
-    /// The regions that this store serves, in the order of their keys.
+    /// Returns the regions that this store serves, in key order.
     pub fn regions(&self) -> Vec<Region> {
         self.inner.checks.regions.in_key_order()
     }
 
-    /// The region that has a stored key, if this store has it.
+    /// Returns the local region that contains a stored key, if any.
     pub fn region_at(&self, stored_key: &[u8]) -> Option<Arc<Region>> {
         self.inner.checks.regions.at(stored_key)
     }
 
-    /// What kind of data this cluster holds, as far as this store knows; always `None` but in mode v1.
+    /// Returns the cluster's pinned key mode, if this store knows it. It is always `None` outside
+    /// of API mode v1.
     pub fn key_mode(&self) -> Option<KeyMode> {
         self.inner.replicated.key_mode.get()
     }
 
-    /// The scheduler says what kind of data this cluster holds, which this store may not have found out by a write.
+    /// Caches the key mode that the scheduler reported. A store that has not served a write would
+    /// not know it otherwise.
     pub fn learn_key_mode(&self, held: KeyMode) {
         self.inner.replicated.key_mode.learn(held);
     }
 
-    /// The way in for other stores and the scheduler.
+    /// Returns the handle for delivering Raft messages and scheduler commands.
     pub fn raft(&self) -> &RaftHandle {
         &self.inner.replicated.handle
     }
 
-    /// The present moment, to read from: everything that was acknowledged, and nothing that is not durable. Cheap:
-    /// no call of the engine.
+    /// Returns a view of the current data. It includes all acknowledged writes and no writes that
+    /// are not yet durable. This is cheap and does no disk I/O.
     ///
     /// # Errors
-    /// [`engine::Error::Poisoned`] once the store has stopped.
+    ///
+    /// Returns [`engine::Error::Poisoned`] if the store has stopped after a failure.
     pub fn view(&self) -> Result<View> {
         let replicated = &self.inner.replicated;
         if let Some(stopped) = replicated.stopped() {
             return Err(stopped.into());
         }
-        // The moment first, then the snapshot; the clock and all checks after them.
+        // The order matters: capture the lease check time before the snapshot, and read the wall
+        // clock and run all checks after it.
         let moment = replicated.handle.views().moment();
         let snapshot = replicated.snapshot()?;
         let now_ms = self.inner.now_ms();
         Ok(View::new(self.inner.clone(), snapshot, Access::Leases(moment), now_ms))
     }
 
-    /// A view of one region for which its leader has been asked: for reads that were refused with
-    /// [`Error::LeaseLapsed`], and at followers (`ctx.takes_followers()`).
+    /// Returns a view of one region after a read index request to its leader. Use it for reads that
+    /// failed with [`Error::LeaseExpired`], and for follower reads (`ctx.takes_followers()`).
     ///
     /// # Errors
-    /// Those of the region: it is not here, has changed, or has no leader.
+    ///
+    /// Returns a region error if the region is not on this store, has changed or has no leader.
     pub async fn view_by_index(&self, ctx: &RequestContext) -> Result<View> {
         self.view_of_replica(ctx, None).await
     }
 
-    /// The same; for a transaction that reads at `ts` its leader sees to it that nobody commits there any more.
+    /// Like [`view_by_index`](Storage::view_by_index). If `ts` is set, the leader also ensures that
+    /// no new commit happens at or below it.
     pub(super) async fn view_of_replica(
         &self,
         ctx: &RequestContext,
@@ -225,22 +240,23 @@ impl Storage {
         Ok(View::new(self.inner.clone(), snapshot, Access::Granted(region), now_ms))
     }
 
-    /// The failure that has stopped this storage, if one has.
+    /// Returns the fatal error that stopped this store, if any.
     pub fn stopped(&self) -> Option<engine::Error> {
         self.inner.replicated.stopped()
     }
 
-    /// Counters of the write path.
+    /// Returns the write path statistics.
     pub fn statistics(&self) -> Statistics {
         self.inner.replicated.statistics()
     }
 
-    /// Refuses further requests, answers what waits, and joins the threads. Blocks; calling it again is harmless.
+    /// Rejects new requests, completes pending ones and joins the store's threads. This blocks, and
+    /// is idempotent.
     pub fn shutdown(&self) {
         self.inner.replicated.close();
     }
 
-    /// Sets `key` to `value`, for `ttl_s` seconds (0: for good).
+    /// Sets `key` to `value` with a TTL of `ttl_s` seconds. A TTL of 0 means no expiry.
     pub fn raw_put(
         &self,
         ctx: &RequestContext,
@@ -253,8 +269,8 @@ impl Storage {
         self.write(|checks| checks.put(ctx, cf, KvPair { key, value }, ttl_s, now_ms))
     }
 
-    /// Sets several keys of one region, all or none; the last one wins when a key comes twice. `ttls`: none, one for
-    /// all, or one each.
+    /// Atomically sets several keys in one region. If a key appears twice, the last value wins.
+    /// `ttls` must be empty, or hold one TTL for all pairs, or one per pair.
     pub fn raw_batch_put(
         &self,
         ctx: &RequestContext,
@@ -266,12 +282,12 @@ impl Storage {
         self.write(|checks| checks.batch_put(ctx, cf, pairs, ttls, now_ms))
     }
 
-    /// Removes `key`; succeeds if it is absent.
+    /// Deletes `key`. Succeeds even if the key does not exist.
     pub fn raw_delete(&self, ctx: &RequestContext, cf: &str, key: Bytes) -> Proposal<()> {
         self.write(|checks| checks.delete(ctx, cf, key))
     }
 
-    /// Removes several keys of one region, all or none.
+    /// Atomically deletes several keys in one region.
     pub fn raw_batch_delete(
         &self,
         ctx: &RequestContext,
@@ -281,10 +297,12 @@ impl Storage {
         self.write(|checks| checks.batch_delete(ctx, cf, keys))
     }
 
-    /// Whether [`raw_delete_range`](Storage::raw_delete_range) takes the range.
+    /// Checks whether [`raw_delete_range`](Storage::raw_delete_range) would accept the range,
+    /// without deleting anything.
     ///
     /// # Errors
-    /// Those that it would give.
+    ///
+    /// Returns the validation error that the deletion would return.
     pub fn check_raw_delete_range(
         &self,
         ctx: &RequestContext,
@@ -295,8 +313,9 @@ impl Storage {
         self.inner.checks.delete_range(ctx, cf, start, end).map(drop)
     }
 
-    /// Removes the keys from `start` up to but without `end`, which must lie in the region as a whole. After a crash
-    /// before the answer, some of them may be gone. Who may have many of them cuts the range ([`View::raw_cut`]).
+    /// Deletes the keys in `[start, end)`, which must be entirely within the region. A crash before
+    /// the response may leave the range partially deleted. Callers should split a large range into
+    /// chunks with [`View::raw_delete_chunk_end`].
     pub fn raw_delete_range(
         &self,
         ctx: &RequestContext,
@@ -307,9 +326,11 @@ impl Storage {
         self.write(|checks| checks.delete_range(ctx, cf, &start, &end))
     }
 
-    /// Sets `key` to `new` (`None`: removes it) if its value is `expected` (`None`: if there is no such key).
+    /// Sets `key` to `new` if its current value is `expected`. A `new` of `None` deletes the key,
+    /// and an `expected` of `None` requires that the key does not exist.
     ///
-    /// Decided when it takes effect, in one order with all other writes: linearizable with them.
+    /// The comparison happens at apply time, in log order, so it is linearizable with all other
+    /// writes.
     pub fn raw_compare_and_swap(
         &self,
         ctx: &RequestContext,
@@ -323,14 +344,14 @@ impl Storage {
         self.write(|checks| checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms))
     }
 
-    /// Removes every key between the bounds from all column families of this store, without regard to regions and to
-    /// the kind of data; empty bounds are no bounds. Does not latch the key mode.
+    /// Deletes all keys in `[start, end)` from every column family of this store, regardless of
+    /// regions and key mode. An empty bound means unbounded. Does not pin the key mode.
     pub fn unsafe_destroy_range(&self, start: Bytes, end: Bytes) -> Proposal<()> {
         match self.inner.checks.layout.destroyed_range(&start, &end, self.key_mode()) {
             Ok(range) => match self.inner.replicated.destroy(range) {
                 Ok(slot) => Proposal::proposed(slot),
                 Err(error) => {
-                    let reason = format!("the machine gives no thread: {error}");
+                    let reason = format!("cannot destroy range: failed to spawn thread: {error}");
                     Proposal::refused(Error::InvalidRequest(reason))
                 }
             },
@@ -338,8 +359,9 @@ impl Storage {
         }
     }
 
-    /// Looks at up to `keys_max` keys from where the last call stopped, and removes those that have expired. For a
-    /// timer: reads on the calling thread, then waits for one write. Nothing to do in mode v1.
+    /// Examines up to `keys_max` keys, resuming where the previous call stopped, and deletes the
+    /// expired ones. It is meant to be called periodically. It scans on the calling thread and
+    /// waits for one write per region. Does nothing in API mode v1.
     pub async fn sweep_expired(&self, keys_max: usize) -> Result<Sweep> {
         if !self.inner.ident.api.has_ttl() {
             return Ok(Sweep { finished: true, ..Sweep::default() });
@@ -349,7 +371,8 @@ impl Storage {
         Ok(sweep)
     }
 
-    /// Goes on with a pass in the next region that is led here. Returns whether it came to the region's end.
+    /// Continues the sweep in the next region that this store leads. Returns whether it reached the
+    /// end of that region.
     async fn sweep_region(&self, keys_max: usize, sweep: &mut Sweep) -> Result<bool> {
         let inner = &self.inner;
         let now_ms = inner.now_ms();
@@ -378,7 +401,8 @@ impl Storage {
             let command = Command::RemoveExpired { now_ms, keys: found.expired };
             match inner.propose::<u64>(Routed::new(region, command, true)).await {
                 Ok(removed) => sweep.removed += removed,
-                // The region has moved or changed: whoever leads it now looks there.
+                // The region has changed or its leader has moved. Its current leader will sweep it
+                // later.
                 Err(Error::Region(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -387,7 +411,7 @@ impl Storage {
         Ok(ended)
     }
 
-    /// Proposes a raw write that passes the checks.
+    /// Validates a raw write with `check` and proposes it.
     fn write<T: FromAnswer>(&self, check: impl FnOnce(&Checks) -> Result<Routed>) -> Proposal<T> {
         match check(&self.inner.checks) {
             Ok(command) if self.inner.ident.api == ApiMode::V1 => self.write_latched(command),
@@ -396,7 +420,7 @@ impl Storage {
         }
     }
 
-    /// Proposes a raw write of a v1 cluster once it is known that it holds raw data.
+    /// Proposes a raw write in a v1 cluster, after making sure that the key mode is pinned to raw.
     fn write_latched<T: FromAnswer>(&self, command: Routed) -> Proposal<T> {
         match (self.inner.replicated.key_mode.get(), &self.inner.latch) {
             (Some(held), _) => self.inner.propose_latched(Ok(held), command),
@@ -421,7 +445,7 @@ impl Inner {
         self.replicated.handle.on_engine_error(error);
     }
 
-    /// Goes on with a raw write of a v1 cluster when the latch has answered.
+    /// Proposes a raw write in a v1 cluster, given the result of pinning the key mode.
     pub(super) fn propose_latched<T>(
         &self,
         held: Result<KeyMode, String>,
@@ -443,7 +467,7 @@ impl Inner {
         Proposal::proposed(slot)
     }
 
-    /// Proposes what was decided by what was applied in `term`.
+    /// Proposes the changes of a transactional command that was evaluated in `term`.
     pub(super) fn propose_decided(
         &self,
         command: Routed,
@@ -455,7 +479,8 @@ impl Inner {
         Proposal::proposed(slot)
     }
 
-    /// What is applied now. `None`: this peer does not lead, or has not applied everything that earlier leaders have left.
+    /// Takes a snapshot of the applied state to evaluate a command against. Returns `None` if this
+    /// peer is not the leader, or has not yet applied all entries from earlier terms.
     pub(super) fn to_decide_on(&self, region: &Region) -> Result<Option<Decidable>> {
         match self.replicated.stopped() {
             Some(stopped) => Err(stopped.into()),
@@ -463,12 +488,13 @@ impl Inner {
         }
     }
 
-    /// The term in which this store leads a region, if it does.
+    /// Returns the term in which this store leads `region`, or `None` if it is not the leader.
     pub(super) fn leads_in(&self, region: RegionId) -> Option<u64> {
         self.replicated.handle.views().find(region).and_then(|view| view.leads_in)
     }
 
-    /// Agrees with the cluster that it holds `wanted`, where it can hold one kind of data only.
+    /// Pins a v1 cluster's key mode to `wanted`, and fails if the other mode is already pinned.
+    /// Does nothing in other API modes.
     pub(super) async fn latch(&self, wanted: KeyMode) -> Result<()> {
         if self.ident.api != ApiMode::V1 {
             return Ok(());
@@ -489,8 +515,8 @@ impl Inner {
         }
     }
 
-    /// Refuses a request to look at transactional records of keys that can't be there: a cluster in mode v1 holds one kind
-    /// of data, and what clients of the raw interface have put into these column families are no records.
+    /// Validates the API version and keys of a transactional read. Also rejects the read in a v1
+    /// cluster that holds raw data, whose column families do not contain MVCC records.
     pub(super) fn check_txn_read(&self, ctx: &RequestContext, keys: &[Bytes]) -> Result<()> {
         self.checks.layout.check_txn(ctx.api_version, keys)?;
         match self.replicated.key_mode.get() {
@@ -505,7 +531,8 @@ impl Inner {
         &self.executor
     }
 
-    /// Only values that end need the time.
+    /// Returns the wall clock time in Unix milliseconds, or 0 in API modes without TTLs, which do
+    /// not need it.
     fn now_ms(&self) -> u64 {
         if self.ident.api.has_ttl() { self.replicated.clock.wall_ms() } else { 0 }
     }
@@ -530,7 +557,8 @@ impl fmt::Debug for Inner {
     }
 }
 
-/// Who a store is, and what it remembers of the key mode; raises `safe_point` to what it has lost.
+/// Loads the store's identity and recorded key mode, and raises `safe_point` to the persisted GC
+/// safe point.
 fn identify(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreIdent, KeyModeCell)> {
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
         return Err(identity::missing());

@@ -1,8 +1,9 @@
-//! Timestamps that nobody can have.
+//! Rejects timestamps that the TSO cannot have allocated yet.
 //!
-//! `max_ts` only grows, and a transaction that chooses its commit timestamp here commits above it. Who reads far in the
-//! future would move all of them there, for good. So a timestamp counts only if the scheduler may have given it out: the
-//! store remembers up to where that is so, and asks again when somebody comes with a later one.
+//! `max_ts` never decreases, and async commit and 1PC transactions commit above it. A single read
+//! far in the future would therefore push all their commit timestamps into the future permanently.
+//! To prevent this, the store tracks an upper limit on the timestamps that the TSO may have
+//! allocated. When a request exceeds the limit, the store fetches a new timestamp and checks again.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -16,38 +17,40 @@ use types::{RegionError, TimeStamp, limits, timestamp::LOGICAL_BITS};
 use super::Storage;
 use crate::Result;
 
-/// Up to where timestamps are believed.
+/// Tracks the upper limit for acceptable request timestamps.
 #[derive(Debug, Default)]
 pub(super) struct TsLimit {
-    /// Zero: nobody has asked.
+    /// The highest acceptable timestamp, or zero before the first TSO response.
     limit: AtomicU64,
-    /// The latest one that was believed.
+    /// The highest request timestamp accepted so far.
     latest: AtomicU64,
-    /// When the scheduler was heard last: milliseconds of the monotonic clock.
+    /// The time of the last TSO response, in milliseconds on the monotonic clock.
     heard_at: AtomicU64,
-    /// After a crash timestamps up to here pass for seen. Zero: none was ever written down.
+    /// The persisted upper bound on seen timestamps, which the store would report after a crash. It
+    /// is zero if no timestamp was ever persisted.
     covered: AtomicU64,
 }
 
 impl TsLimit {
-    /// After a crash timestamps up to `covered` pass for seen.
+    /// Creates a limit with the persisted upper bound `covered`.
     pub(super) fn covered(covered: TimeStamp) -> TsLimit {
         TsLimit { covered: AtomicU64::new(covered.0), ..TsLimit::default() }
     }
 
-    /// The same, since one more was written down.
+    /// Raises the persisted upper bound after a new timestamp was recorded.
     pub(super) fn cover(&self, covered: TimeStamp) {
         self.covered.fetch_max(covered.0, Ordering::Relaxed);
     }
 
-    /// Whether `now` was not to be expected when a timestamp was written down last: a clock was set. Those that come after it
-    /// would be forgotten in a crash.
+    /// Returns whether `now` is near or above the persisted upper bound, which happens when a clock
+    /// jumps forward. A crash could then lose timestamps above the bound.
     fn is_unexpected(&self, now: TimeStamp) -> bool {
         let covered = self.covered.load(Ordering::Relaxed);
         covered != 0 && covered < now.0.saturating_add(AHEAD / 2)
     }
 
-    /// The scheduler has given out `now`: those of the near future come soon. Returns the limit.
+    /// Records that the TSO has allocated `now`, and raises the limit slightly above it to admit
+    /// upcoming timestamps. Returns the new limit.
     fn learn(&self, now: TimeStamp, clock: &dyn Clock) -> TimeStamp {
         self.heard_at.store(millis(clock.monotonic()), Ordering::Relaxed);
         let limit = ahead_of(now);
@@ -62,19 +65,19 @@ impl TsLimit {
         takes || ts == TimeStamp::MAX
     }
 
-    /// The latest timestamp that the scheduler was heard to give out; zero: nobody has asked.
+    /// Returns the highest timestamp received from the TSO, or zero if there is none.
     pub(super) fn given(&self) -> TimeStamp {
         TimeStamp(self.limit.load(Ordering::Relaxed).saturating_sub(AHEAD))
     }
 
-    /// What the scheduler gives out now, as far as one can tell without asking it. The clock on the wall may have been set
-    /// since it was heard.
+    /// Estimates the current TSO timestamp without contacting the scheduler. It also considers the
+    /// wall clock, which may have jumped since the last TSO response.
     fn estimate(&self, clock: &dyn Clock) -> TimeStamp {
         let by_clock = TimeStamp::compose(clock.wall_ms(), 0);
         by_clock.max(self.extrapolated(clock))
     }
 
-    /// The scheduler's last known timestamp plus the time since then, or zero if none is known.
+    /// Returns the last TSO timestamp plus the time elapsed since then, or zero if there is none.
     fn extrapolated(&self, clock: &dyn Clock) -> TimeStamp {
         let heard_at = self.heard_at.load(Ordering::Relaxed);
         let passed = millis(clock.monotonic()).saturating_sub(heard_at);
@@ -84,13 +87,13 @@ impl TsLimit {
         }
     }
 
-    /// The latest timestamp that was believed.
+    /// Returns the highest timestamp that was accepted from a request or received from the TSO.
     pub(super) fn latest(&self) -> TimeStamp {
         self.given().max(TimeStamp(self.latest.load(Ordering::Relaxed)))
     }
 
     fn note(&self, ts: TimeStamp) {
-        // Most are older than the latest, and then nothing is written.
+        // Load first to avoid an atomic write in the common case of an older timestamp.
         if self.latest.load(Ordering::Relaxed) < ts.0 {
             self.latest.fetch_max(ts.0, Ordering::Relaxed);
         }
@@ -98,16 +101,18 @@ impl TsLimit {
 }
 
 impl Storage {
-    /// The scheduler has given out `now`. If a crash would take it, it is written down first: nobody reads or commits there
-    /// before. Returns up to where timestamps are believed.
+    /// Records that the TSO has allocated `now`, and returns the new limit. If the persisted bound
+    /// does not cover `now`, it is persisted before any read or commit can use it.
     ///
     /// # Errors
-    /// The engine failed.
+    ///
+    /// Returns an error if the engine fails.
     pub(super) async fn learn_given(&self, now: TimeStamp) -> Result<TimeStamp> {
         let executor = self.inner().executor();
         let limit = &executor.ts_limit;
         if limit.is_unexpected(now) {
-            // One does it for all who come meanwhile.
+            // Only the first caller persists the timestamp. Concurrent callers wait for it and
+            // check again.
             let _turn = executor.turn_to_record().await;
             if limit.is_unexpected(now) {
                 runtime::aside::turn().await;
@@ -117,9 +122,10 @@ impl Storage {
         Ok(limit.learn(now, &*self.inner().replicated().clock))
     }
 
-    /// The current time for a client that fetched `fetched` for its request. A client keeps that timestamp when it retries, so
-    /// the store's own estimate is usually more accurate. A timestamp far from the estimate means that the client numbers its
-    /// transactions itself, and then only the client's clock applies.
+    /// Estimates the current time for a request with the timestamp `fetched`. A client reuses that
+    /// timestamp when it retries, so the store's own estimate is usually more accurate. If
+    /// `fetched` is far behind the estimate, the client generates its own timestamps, and `fetched`
+    /// is returned as is.
     pub(super) fn client_time(&self, fetched: TimeStamp) -> TimeStamp {
         const RETRIES_MAX: Duration = Duration::from_secs(24 * 3600);
         let now = self.inner().executor().ts_limit.extrapolated(&*self.inner().replicated().clock);
@@ -129,11 +135,13 @@ impl Storage {
         }
     }
 
-    /// Whether `ts` may have been given out. The largest one, "the newest", always passes: it raises nothing.
+    /// Checks that the TSO may have allocated `ts`. The maximum timestamp always passes, because it
+    /// means "read the latest version" and does not raise `max_ts`.
     ///
     /// # Errors
-    /// The inner one: it can't have been. The outer one: the scheduler does not answer, and by this machine's clock it
-    /// can't.
+    ///
+    /// Returns the inner error `InTheFuture` if `ts` is ahead of the TSO. Returns the outer error
+    /// `ServerIsBusy` if the scheduler is unavailable and `ts` is ahead of the local estimate.
     pub(super) async fn check_given_out(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
         let executor = self.inner().executor();
         let Some(timestamps) =
@@ -152,7 +160,7 @@ impl Storage {
                 if ts <= ahead_of(executor.ts_limit.estimate(clock)) {
                     return Ok(Ok(()));
                 }
-                let reason = format!("the scheduler gives no timestamp: {reason}");
+                let reason = format!("failed to get a timestamp from the scheduler: {reason}");
                 let retry_after = limits::RETRY_STOPPED_AFTER;
                 Err(RegionError::ServerIsBusy { reason, retry_after }.into())
             }
@@ -160,7 +168,7 @@ impl Storage {
     }
 }
 
-/// By how much a timestamp may be later than those that the scheduler has given out.
+/// How far a request timestamp may be ahead of the last TSO timestamp.
 const AHEAD: u64 = (limits::TS_AHEAD_MAX.as_secs() * 1000) << LOGICAL_BITS;
 
 fn millis(time: Duration) -> u64 {
@@ -179,7 +187,7 @@ mod tests {
     #[test]
     fn timestamps_that_jump_are_written_down_at_once() {
         let at = |second: u64| TimeStamp::compose(1_000 * second, 0);
-        assert!(!TsLimit::default().is_unexpected(at(9_000)), "older programs can't read it");
+        assert!(!TsLimit::default().is_unexpected(at(9_000)), "must not write the first record, which older binaries cannot read");
         let limit = TsLimit::covered(seen::bound_after_crash(at(1_000)));
         assert!(!limit.is_unexpected(at(1_000 + seen::RECORD_INTERVAL.as_secs())));
         assert!(limit.is_unexpected(at(2_200)));

@@ -1,5 +1,6 @@
-//! Reads of transactions: of the present at the leader, or at a follower that asks it; of the past at every peer that has all
-//! of it.
+//! Transactional reads. A current read is served by the leader, or by a follower after a read index
+//! request. A stale read is served by any peer whose resolved timestamp has reached the read
+//! timestamp.
 
 use std::sync::Arc;
 
@@ -10,40 +11,43 @@ use types::{Bytes, KeyRange, Region, RegionError, RequestContext, TimeStamp, key
 use super::{Storage, latched::Latched};
 use crate::{Error, Result, regions};
 
-/// What the caller of a transactional read wants to see.
+/// The keys that a transactional read accesses.
 #[derive(Clone, Copy, Debug)]
 pub enum Wanted<'a> {
-    /// These keys, as users name them.
+    /// A list of user keys.
     Keys(&'a [Bytes]),
-    /// These keys, as far as they lie in the region; the bounds as users name them.
+    /// A range of user keys, clipped to the region.
     Range(&'a KeyRange),
-    /// The same for several ranges.
+    /// Several ranges of user keys, each clipped to the region.
     Ranges(&'a [KeyRange]),
 }
 
-/// How many locks under way a read waits for before it leaves the next one to its client.
+/// The maximum number of in-memory locks that a read waits for. It returns any further lock to the
+/// client.
 const LOCKS_WAITED_FOR: u32 = 8;
 
-/// What a read looks at.
+/// An engine snapshot and the region that it was checked against.
 type Seen = (Arc<dyn Snapshot>, Arc<Region>);
 
-/// The moment of a region that a transactional read sees: for who reads it on another thread, or more than once.
+/// A region snapshot for a transactional read. It can be moved to another thread and read more than
+/// once.
 #[derive(Clone, Debug)]
 pub struct TxnView {
     storage: Storage,
     seen: Seen,
-    /// Nothing will ever be committed in it any more.
+    /// Whether this is a stale read, at a timestamp where no further commits can happen.
     is_past: bool,
     is_leased: bool,
 }
 
 impl TxnView {
-    /// Whether [`Storage::txn_view_again`] will most likely have a later one.
+    /// Returns whether the view was taken under a leader lease. If so, [`Storage::txn_view_again`]
+    /// is likely to succeed.
     pub fn is_leased(&self) -> bool {
         self.is_leased
     }
 
-    /// The same moment, read by a meter.
+    /// Returns a view of the same snapshot whose reads are charged to `meter`.
     #[must_use]
     pub fn metered(&self, meter: &Arc<Meter>) -> TxnView {
         let (snapshot, region) = &self.seen;
@@ -51,11 +55,12 @@ impl TxnView {
         TxnView { seen, ..self.clone() }
     }
 
-    /// Reads as of `at`, for which the view was taken. `read` is given the read as it is to be made. The inner error is about
-    /// the state of a key.
+    /// Calls `read` on the snapshot. `at` must be the read that the view was taken for, and is
+    /// adjusted for stale reads before it is passed on. The inner error is a key error.
     ///
     /// # Errors
-    /// Those of the engine.
+    ///
+    /// Returns an error if the engine fails.
     pub fn read<T>(
         &self,
         at: &Read<'_>,
@@ -72,11 +77,14 @@ impl TxnView {
 }
 
 impl Storage {
-    /// Reads as of a version. From when this is called on nobody commits below it who has not begun to. `read` is given the
-    /// read as it is to be made. The inner error is about the state of a key.
+    /// Performs a transactional read at the timestamp of `at`. From this call on, only transactions
+    /// that are already committing can commit at or below that timestamp. `read` receives `at`,
+    /// adjusted for stale reads. The inner error is a key error.
     ///
     /// # Errors
-    /// As of raw reads; `DataIsNotReady` for a stale read at a follower that does not have the whole past up to the version.
+    ///
+    /// Returns the same errors as a raw read. Also returns `DataIsNotReady` for a stale read on a
+    /// follower whose resolved timestamp is below the read timestamp.
     pub async fn txn_read<T>(
         &self,
         ctx: &RequestContext,
@@ -90,10 +98,11 @@ impl Storage {
         }
     }
 
-    /// The first half of [`txn_read`](Storage::txn_read): the moment to read from.
+    /// Takes the snapshot for [`txn_read`](Storage::txn_read) without performing the read.
     ///
     /// # Errors
-    /// The same.
+    ///
+    /// Returns the same errors as [`txn_read`](Storage::txn_read).
     pub async fn txn_view(
         &self,
         ctx: &RequestContext,
@@ -115,7 +124,7 @@ impl Storage {
         let is_past = matches!(past, Some(Ok(_)));
         let seen = match (past, leader) {
             (Some(Ok(seen)), _) => Ok((seen, false)),
-            // Its leader knows the present, and so every past.
+            // The leader can serve a stale read as a current read.
             (_, Ok(())) => self.present(&ctx.for_leader(), wanted, at).await?,
             (Some(Err(safe_ts)), Err(_)) => {
                 let (region, peer) = (ctx.region_id, ctx.peer_id);
@@ -130,12 +139,14 @@ impl Storage {
         }
     }
 
-    /// A later moment of the same region for a read that [`txn_view`](Storage::txn_view) was called for, and for which the leader
-    /// need not be asked. Since that call nobody has begun to commit at or below the version, and who had begun has left a lock
-    /// or is through.
+    /// Takes a newer snapshot under the leader lease, for a read that has already called
+    /// [`txn_view`](Storage::txn_view). The read gets the same results. No transaction has started
+    /// to commit at or below `version` since that call, and those that were already committing have
+    /// either left a lock or finished.
     ///
     /// # Errors
-    /// As of raw reads; [`Error::LeaseLapsed`] if the leader has to be asked.
+    ///
+    /// Returns the same errors as a raw read, or [`Error::LeaseExpired`] if a read index is needed.
     pub fn txn_view_again(
         &self,
         ctx: &RequestContext,
@@ -145,7 +156,7 @@ impl Storage {
         Ok(self.whole(seen, false, true, version))
     }
 
-    /// A view of what was seen, if nothing had been removed that a read at `version` needs.
+    /// Wraps a snapshot in a view, after checking `version` against the GC safe point.
     fn whole(
         &self,
         seen: Seen,
@@ -157,8 +168,10 @@ impl Storage {
         Ok(TxnView { storage: self.clone(), seen, is_past, is_leased })
     }
 
-    /// The present: what is committed at or below the version of `at`, and the locks of who may still commit there. At a
-    /// follower (`ctx.replica_read`), as its leader grants it. Also returns whether a lease covered it.
+    /// Takes the snapshot for a current read. It contains all commits at or below the timestamp of
+    /// `at`, and the locks of transactions that may still commit there. A follower
+    /// (`ctx.replica_read`) first requests a read index. Also returns whether the snapshot was
+    /// covered by a lease.
     async fn present(
         &self,
         ctx: &RequestContext,
@@ -175,7 +188,8 @@ impl Storage {
         };
         pause!("after a read has looked for locks under way");
         if ctx.replica_read {
-            // "The newest" is what was committed when the leader answers: there is nothing to hold back.
+            // A read at the maximum timestamp sees whatever is committed at the read index, so the
+            // leader need not raise `max_ts`.
             let ts = Some(at.version).filter(|ts| *ts != TimeStamp::MAX);
             return Ok(Ok((self.view_of_replica(ctx, ts).await?.region(ctx)?, false)));
         }
@@ -185,8 +199,9 @@ impl Storage {
         }
     }
 
-    /// Waits for locks that are on their way into the log: who has one is through in a moment, sooner than a client could ask
-    /// what became of it. While the last key's latch is held, nobody else begins with that key.
+    /// Waits for conflicting in-memory locks, whose commands are still being replicated. Such a
+    /// command completes sooner than the client could resolve its lock. Returns the latch of the
+    /// last key waited for, which blocks new commands on that key while it is held.
     async fn pass_locks_under_way(
         &self,
         wanted: Wanted<'_>,
@@ -203,7 +218,8 @@ impl Storage {
             };
             match locked {
                 Err(KeyError::Locked(lock)) if waits < LOCKS_WAITED_FOR => {
-                    // Not two at a time: another command may want them the other way round.
+                    // Hold only one latch at a time, to avoid a deadlock with a command that
+                    // acquires them in another order.
                     drop(latched.take());
                     latched = Some(executor.latch(lock.key).await);
                 }
@@ -214,7 +230,8 @@ impl Storage {
         Ok(latched)
     }
 
-    /// The past of a region up to `version`, or, if this peer does not have all of it, up to where it has.
+    /// Takes the snapshot for a stale read at `version`. If this peer cannot serve it, the inner
+    /// error is the peer's resolved timestamp, or zero if that is unknown.
     async fn past(
         &self,
         ctx: &RequestContext,
@@ -234,7 +251,8 @@ impl Storage {
         pause!("before the snapshot of a read of the past");
         let snapshot = replicated.snapshot()?;
         pause!("after the snapshot of a read of the past");
-        // Only now: are these data whole, and the region the one that was asked for?
+        // Check after taking the snapshot that the region still matches and that its data was not
+        // replaced in the meantime.
         let (region, _) = self.inner().checks().regions.find(ctx)?;
         match views.replica(ctx.region_id) {
             Some((now, _)) if now == replica => Ok(Ok((snapshot, region))),

@@ -1,7 +1,8 @@
-//! Removal of old versions under a safe point, step by step, in the regions that are led here.
+//! Incremental MVCC garbage collection (GC) for the regions that this store leads.
 //!
-//! A step looks at a bounded number of records and has what can go removed by a command like any other: decided under the
-//! latches of its keys, and proposed with the safe point, so that every replica removes the same and knows that it did.
+//! Each step scans a bounded number of records and deletes the garbage with a regular transactional
+//! command. The command is evaluated under its keys' latches and carries the safe point. All
+//! replicas therefore delete the same versions and raise their safe point.
 
 use txn::{commands::Gc, gc::find_garbage};
 use types::{
@@ -11,28 +12,30 @@ use types::{
 use super::{Storage, user_range};
 use crate::{Error, Result, covered::Covered};
 
-/// Keys of one step, records that it looks at for them, and about how many changes it proposes at once.
+/// Per-step limits: the keys to collect, the records to scan, and the approximate number of changes
+/// per proposal.
 const KEYS_AT_ONCE: usize = 256;
 const LOOKED_AT_ONCE: usize = 4096;
 const CHANGES_AT_ONCE: usize = 2048;
 
-/// One pass over the regions of a store for a safe point.
+/// One GC pass over a store's regions at a given safe point.
 #[derive(Clone, Debug)]
 pub struct VersionCollection {
     safe_point: TimeStamp,
-    /// Where transactional data lie that were not looked at yet, by users' keys, and how requests for them are made.
+    /// The user key ranges that remain to be scanned, each with the API version to use for it.
     left: Vec<(ApiVersion, KeyRange)>,
-    /// The keys that were led here when their turn came.
+    /// The ranges that this pass has already collected.
     covered: Covered,
 }
 
 impl VersionCollection {
-    /// A pass that begins at the first key of `storage`.
+    /// Creates a pass that starts at the first key of `storage`.
     pub fn new(storage: &Storage, safe_point: TimeStamp) -> VersionCollection {
         VersionCollection { safe_point, left: places(storage), covered: Covered::default() }
     }
 
-    /// Goes on with regions that came to be led here after their turn. Who led them before may not have got to them.
+    /// Queues the regions that this store became the leader of after the pass had skipped them.
+    /// Their previous leader may not have collected them.
     pub fn look_again(&mut self, storage: &Storage) {
         let places = places(storage);
         for region in storage.inner().checks().regions.led() {
@@ -45,22 +48,23 @@ impl VersionCollection {
         }
     }
 
-    /// What the pass is for.
+    /// Returns the safe point of this pass.
     pub fn safe_point(&self) -> TimeStamp {
         self.safe_point
     }
 
-    /// Whether everything that was led here when its turn came was looked at.
+    /// Returns whether the pass has no ranges left to scan.
     pub fn is_finished(&self) -> bool {
         self.left.is_empty()
     }
 
-    /// Goes on for a bounded while. Reads on the calling thread, and waits for one command at a time. Returns the number of
-    /// keys of which something was removed.
+    /// Runs one bounded step of the pass. Scans on the calling thread and waits for one command at
+    /// a time. Returns the number of keys that had versions deleted.
     ///
     /// # Errors
-    /// The engine failed, or the safe point lies in the future. A region that has moved or changed is left to who leads it
-    /// now.
+    ///
+    /// Returns an error if the engine fails or the safe point is in the future. A region that has
+    /// moved or changed is not an error, and is left to its current leader.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
         let Some((api_version, range)) = self.left.last_mut() else { return Ok(0) };
         let Some(region) = first_led(storage, range) else {
@@ -75,7 +79,7 @@ impl VersionCollection {
                 self.covered.add(KeyRange { start: part.start, end: next.clone() });
                 (removed, next)
             }
-            // It was cut: its pieces are looked at next.
+            // The region was split. The next step continues with the new regions.
             Err(Error::Region(RegionError::EpochNotMatch { .. })) => return Ok(0),
             Err(Error::Region(_)) => (0, part.end),
             Err(error) => return Err(error),
@@ -88,7 +92,8 @@ impl VersionCollection {
     }
 }
 
-/// Where transactional data lie, by users' keys, from behind.
+/// Returns the user key ranges that can hold transactional data. They are in descending order, to
+/// be popped from the end.
 fn places(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
     match (storage.ident().api, storage.key_mode()) {
         (ApiMode::V1, Some(KeyMode::Txn)) => vec![(ApiVersion::V1, KeyRange::all())],
@@ -102,7 +107,8 @@ fn places(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
     }
 }
 
-/// Removes what can go of the first keys of `part`. Returns of how many, and where to go on in `part`.
+/// Collects one batch of keys from the start of `part`. Returns the number of keys collected and
+/// the key at which to resume.
 async fn collect_page(
     storage: &Storage,
     ctx: &RequestContext,
@@ -118,7 +124,7 @@ async fn collect_page(
     Ok((removed, next))
 }
 
-/// Removes what can go of some keys, as many commands as it takes.
+/// Deletes the garbage versions of `keys`, using as many commands as needed.
 async fn collect(
     storage: &Storage,
     ctx: &RequestContext,
@@ -135,7 +141,7 @@ async fn collect(
     Ok(())
 }
 
-/// The first region that is led here and has some of the user's keys of `range`.
+/// Returns the first region that this store leads and that overlaps the user key range `range`.
 fn first_led(storage: &Storage, range: &KeyRange) -> Option<Region> {
     let stored = txn::layout::stored_range(range);
     let mut led = storage.inner().checks().regions.led();
@@ -144,7 +150,7 @@ fn first_led(storage: &Storage, range: &KeyRange) -> Option<Region> {
     first.map(|region| Region::clone(&region))
 }
 
-/// The context of a request of this store to itself.
+/// Builds the context for an internal request to `region` on this store.
 fn context(storage: &Storage, region: &Region, api_version: ApiVersion) -> RequestContext {
     let store_id = storage.ident().store_id;
     RequestContext {

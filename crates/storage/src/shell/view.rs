@@ -1,4 +1,4 @@
-//! Reads of one moment, on the caller's thread.
+//! Point-in-time views for raw reads, which run on the caller's thread.
 
 use std::sync::Arc;
 
@@ -10,17 +10,20 @@ use crate::{
     Checksum, Error, KvPair, RawBatchScan, RawPage, RawScan, Result, read::Reader, regions::Access,
 };
 
-/// Keys that one command of a deletion removes: a store does little else until it is through.
+/// The maximum number of keys that one command of a range deletion removes. The store does little
+/// else while it applies such a command.
 const DELETED_AT_ONCE: usize = 1024;
 
-/// The rows of more keys would push each other out of the processor's cache. Batches of TiKV's clients are no larger.
+/// The maximum number of keys to prefetch. More rows would evict each other from the CPU cache, and
+/// TiKV clients do not send larger batches.
 const PREFETCHED_MAX: usize = 128;
 
-/// One moment of the data: an engine snapshot and a reading of the clock.
+/// A point-in-time view of the data, made of an engine snapshot and a clock reading.
 ///
-/// Every read sees the same moment, so that a batch of point reads costs one snapshot. Keep it no longer than a
-/// request: it keeps old versions on disk. Reads block on the disk when what they need is not cached. They never
-/// latch the key mode, and go on when the disk is full.
+/// All reads see the same state, so a batch of point reads only needs one snapshot. Do not keep a
+/// view for longer than a request, because it prevents old data from being reclaimed. Reads block
+/// on disk I/O after a cache miss. They never pin the key mode, and keep working when the disk is
+/// full.
 #[derive(Clone, Debug)]
 pub struct View {
     inner: Arc<Inner>,
@@ -39,13 +42,14 @@ impl View {
         View { inner, snapshot, access, now_ms }
     }
 
-    /// The same moment, read by a meter.
+    /// Returns a view of the same snapshot whose reads are charged to `meter`.
     #[must_use]
     pub fn metered(&self, meter: &Arc<Meter>) -> View {
         View { snapshot: meter.over(Arc::clone(&self.snapshot)), ..self.clone() }
     }
 
-    /// The snapshot, and the region that a request is for, if a read may be answered from it.
+    /// Checks that the request may read from this view, and returns the snapshot and the request's
+    /// region.
     pub(super) fn region(self, ctx: &RequestContext) -> Result<(Arc<dyn Snapshot>, Arc<Region>)> {
         let region = self.inner.checks().regions.check_read(ctx, &self.access)?;
         Ok((self.snapshot, region))
@@ -55,12 +59,13 @@ impl View {
         self.snapshot
     }
 
-    /// The value of `key`, `None` if there is none or it has expired. An empty value is a value.
+    /// Returns the value of `key`, or `None` if it does not exist or has expired. An empty value is
+    /// distinct from `None`.
     pub fn raw_get(&self, ctx: &RequestContext, cf: &str, key: &[u8]) -> Result<Option<Bytes>> {
         self.read(|reader| reader.get(ctx, cf, key))
     }
 
-    /// Announces gets of `keys` in the default column family, which makes a batch of them faster.
+    /// Prefetches `keys` in the `default` column family, to speed up a subsequent batch of gets.
     pub fn raw_prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let layout = self.inner.checks().layout;
         let mut stored = Vec::with_capacity(PREFETCHED_MAX);
@@ -70,7 +75,8 @@ impl View {
         }
     }
 
-    /// The pairs of those `keys` that exist, in the order of `keys`. All of them must lie in the region.
+    /// Returns the pairs for the `keys` that exist, in the order of `keys`. All keys must be in the
+    /// region.
     pub fn raw_batch_get(
         &self,
         ctx: &RequestContext,
@@ -80,37 +86,42 @@ impl View {
         self.read(|reader| reader.batch_get(ctx, cf, keys))
     }
 
-    /// Seconds that `key` has left, rounded up; `Some(0)` if it never expires, `None` if there is no such key.
+    /// Returns the remaining TTL of `key` in seconds, rounded up. Returns `Some(0)` if the key
+    /// never expires, and `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Error::TtlNotEnabled`] in mode v1.
+    ///
+    /// Returns [`Error::TtlNotEnabled`] in API mode v1.
     pub fn raw_key_ttl(&self, ctx: &RequestContext, cf: &str, key: &[u8]) -> Result<Option<u64>> {
         self.read(|reader| reader.key_ttl(ctx, cf, key))
     }
 
-    /// The pairs of one range.
+    /// Scans one range.
     ///
-    /// Stops silently at the bound of the region, which is where the caller goes on; begins inside of the region, or
-    /// is answered with `KeyNotInRegion`. In v2 it never leaves the raw key space.
+    /// The scan stops at the region boundary, and the caller continues in the next region. In API
+    /// mode v2 it is confined to the raw key space.
     ///
     /// # Errors
-    /// [`engine::Error::Interrupted`] if the meter does not let the answer grow: a shorter one would be taken for the end of the
-    /// region.
+    ///
+    /// Returns `KeyNotInRegion` if the scan starts outside the region. Returns
+    /// [`engine::Error::Interrupted`] if the meter denies memory for the response, since a
+    /// truncated response would be mistaken for the end of the region.
     pub fn raw_scan(&self, ctx: &RequestContext, scan: &RawScan) -> Result<Vec<KvPair>> {
         self.read(|reader| reader.scan(ctx, scan))
     }
 
-    /// The pairs of several ranges of one region, one range after the other; bounds and errors as in
-    /// [`raw_scan`](View::raw_scan), over the whole answer.
+    /// Scans several ranges of one region and concatenates the results. Bounds and errors are as
+    /// for [`raw_scan`](View::raw_scan), and an error fails the whole request.
     pub fn raw_batch_scan(&self, ctx: &RequestContext, scan: &RawBatchScan) -> Result<Vec<KvPair>> {
         self.read(|reader| reader.batch_scan(ctx, scan))
     }
 
-    /// Where a deletion of this range has to be cut, so that one command removes few enough keys for others to write in between.
-    /// `None`: nowhere.
+    /// Returns the key at which to end the first chunk of a range deletion, or `None` if the range
+    /// fits in one chunk. Deleting in chunks lets other writes run in between.
     ///
     /// # Errors
-    /// As of [`raw_scan`](View::raw_scan).
+    ///
+    /// Returns the same errors as [`raw_scan`](View::raw_scan).
     pub fn raw_cut(
         &self,
         ctx: &RequestContext,
@@ -130,8 +141,8 @@ impl View {
         Ok(keys.into_iter().nth(DELETED_AT_ONCE).map(|pair| pair.key))
     }
 
-    /// The first pairs of one range, about `bytes` of them, with the moments at which they end. Bounds as in
-    /// [`raw_scan`](View::raw_scan), from the lower to the upper one.
+    /// Returns about `bytes` worth of pairs from the start of a range, along with their expiry
+    /// times. Bounds are as for a forward [`raw_scan`](View::raw_scan).
     pub fn raw_page(
         &self,
         ctx: &RequestContext,
@@ -142,13 +153,13 @@ impl View {
         self.read(|reader| reader.page(ctx, cf, range, bytes))
     }
 
-    /// The checksum over the pairs of `ranges`, column family default. Reads all of them: not for a thread that
-    /// others wait for.
+    /// Computes a checksum over `ranges` in the `default` column family. This reads every pair, so
+    /// do not call it on a latency-sensitive thread.
     pub fn raw_checksum(&self, ctx: &RequestContext, ranges: &[KeyRange]) -> Result<Checksum> {
         self.read(|reader| reader.checksum(ctx, ranges))
     }
 
-    /// A read that finds the disk failing stops the store, as a write would.
+    /// Runs a read. A fatal engine error stops the store, as it would for a write.
     fn read<T>(&self, read: impl FnOnce(Reader<'_>) -> Result<T>) -> Result<T> {
         let (checks, access) = (self.inner.checks(), &self.access);
         let reader = Reader { checks, access, snapshot: &*self.snapshot, now_ms: self.now_ms };

@@ -1,10 +1,12 @@
-//! Requests for pessimistic locks, which wait for those that others have.
+//! Pessimistic lock requests, which wait for locks held by other transactions.
 //!
-//! Who waits is woken when the lock goes, the oldest transaction first, and asks again: it gets the lock, or learns that
-//! there is something newer. Its client comes back in a moment and takes the lock then; so the next in the queue is woken
-//! only if nobody has taken the key a little later. All at once would only find it locked again.
+//! When a lock is released, the oldest waiting transaction is woken and retries. It either gets the
+//! lock or a write conflict. After a conflict, its client soon retries and takes the lock, so the
+//! next waiter is only woken after a short delay. Waking all waiters at once would be wasteful, as
+//! they would just find the key locked again.
 //!
-//! A wait also ends when the lock's TTL does, because only the waiting client can then remove the lock.
+//! A wait also ends when the lock's TTL expires, because only the waiting client can then resolve
+//! the lock.
 
 use std::{
     future::{Future, poll_fn},
@@ -22,38 +24,41 @@ use types::{Bytes, RequestContext, TimeStamp};
 use super::{Storage, executor::Locking};
 use crate::Result;
 
-/// How long is waited for a lock by default, and at most (TiKV: `pessimistic-txn.wait-for-lock-timeout`).
+/// The default and maximum lock wait timeout (TiKV: `pessimistic-txn.wait-for-lock-timeout`).
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long a key is left to the client of who was woken first (TiKV: `pessimistic-txn.wake-up-delay-duration`).
+/// How long the first woken client has to take the lock before the next waiter is woken (TiKV:
+/// `pessimistic-txn.wake-up-delay-duration`).
 const WAKE_NEXT_AFTER: Duration = Duration::from_millis(20);
 
-/// The pause before a lock is reported that expired after the request's timestamp. client-go's clock lags by up to two seconds, and
-/// it retries without a backoff until it sees the expiry too.
+/// The delay before reporting a lock that expired after the request's timestamp. client-go's clock
+/// lags by up to two seconds, and it retries without backoff until it also sees the expiry.
 const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// Something that ends some time.
+/// A boxed future returned by [`LockWaitEnv`].
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What requests that wait for locks need of their process.
+/// The timers and deadlock detection that lock waits need from the server.
 pub trait Waiting: Send + Sync {
-    /// Ends after so long.
+    /// Completes after `duration`.
     fn sleep(&self, duration: Duration) -> Pending<'_, ()>;
 
-    /// Does something after so long, whatever has become of the caller.
+    /// Runs `then` after a delay, even if the caller has been cancelled by then.
     fn later(&self, after: Duration, then: Box<dyn FnOnce() + Send>);
 
-    /// Ends if transaction `start_ts` waits for itself when it waits for `locked`, be it by way of others; else never.
+    /// Completes with a deadlock error if transaction `start_ts` would form a wait-for cycle by
+    /// waiting for `locked`. Never completes otherwise.
     fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError>;
 
-    /// Ends when the TTL of the transaction that holds `locked` has expired. `now` is the current time. Only the primary lock
-    /// has the current TTL, so a process that cannot ask the primary keeps the default, which never ends.
+    /// Completes when the TTL of the transaction that holds `locked` expires. `now` is the current
+    /// time. Only the primary lock has the up-to-date TTL. An implementation that cannot query the
+    /// primary should keep the default, which never completes.
     fn expiry<'a>(&'a self, _locked: &'a LockInfo, _now: TimeStamp) -> Pending<'a, ()> {
         Box::pin(std::future::pending())
     }
 }
 
-/// What ends a wait.
+/// The reason why a lock wait ended.
 enum End {
     Turn,
     Deadlock(KeyError),
@@ -62,11 +67,12 @@ enum End {
 }
 
 impl Storage {
-    /// Takes locks for a pessimistic transaction, and waits for those of others for as long as the request wants. The inner
-    /// error is about the state of its keys: it has none of them.
+    /// Acquires pessimistic locks, waiting for conflicting locks up to the request's wait timeout.
+    /// The inner error is a key error, in which case no locks were acquired.
     ///
     /// # Errors
-    /// As of raw writes.
+    ///
+    /// Returns the same errors as a raw write.
     pub async fn txn_lock(
         &self,
         context: &RequestContext,
@@ -79,7 +85,7 @@ impl Storage {
             WaitTimeout::Millis(millis) => Duration::from_millis(millis).min(WAIT_MAX),
         };
         let mut patience = waiting.sleep(patience);
-        // The key whose turn this request has had.
+        // The key that this request was last woken for.
         let mut had: Option<Bytes> = None;
         loop {
             let mut wait = match self.try_lock(context, &command).await {
@@ -98,7 +104,7 @@ impl Storage {
             let since = self.inner().replicated().clock.monotonic();
             let end = {
                 let mut turn = pin!(wait.turn());
-                // A transaction without other locks is in nobody's way.
+                // A transaction that holds no other locks cannot be part of a deadlock.
                 let mut deadlock =
                     (!command.is_first_lock).then(|| waiting.deadlock(command.start_ts, &locked));
                 let mut expiry = waiting.expiry(&locked, self.client_time(command.for_update_ts));
@@ -122,17 +128,20 @@ impl Storage {
                 End::Turn => had = Some(locked.key.clone()),
                 End::Deadlock(error) => return Ok(Err(error)),
                 End::Expired => {
-                    // The wait is over, so the next waiter must not be passed over for this one.
+                    // Leave the queue before pausing, so that this request does not consume the
+                    // next waiter's wakeup.
                     drop(wait);
                     let end_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
                     if command.for_update_ts.physical_ms() <= end_ms {
                         waiting.sleep(EXPIRY_PAUSE).await;
                     }
-                    // `unchanged_ms` stays zero. After a short wait, client-go would not try to resolve the lock.
+                    // Leave `unchanged_ms` at zero. If it showed a short wait, client-go would not
+                    // try to resolve the lock.
                     return Ok(Err(KeyError::Locked(locked)));
                 }
                 End::TimedOut => {
-                    // Clients ask for the state of a transaction only if it has not moved for some time.
+                    // Clients only check a transaction's status if its lock has been unchanged for
+                    // some time.
                     let waited = self.inner().replicated().clock.monotonic().saturating_sub(since);
                     locked.unchanged_ms = (waited.as_millis() as u64).max(1);
                     return Ok(Err(KeyError::Locked(locked)));
@@ -141,7 +150,8 @@ impl Storage {
         }
     }
 
-    /// A request has had its turn, and has not taken the lock: soon it is the next one's.
+    /// Wakes the next waiter for `key` after a short delay. Called when a woken request did not
+    /// take the lock.
     fn pass_on(&self, key: Option<Bytes>, waiting: &dyn Waiting) {
         let Some(key) = key else { return };
         let storage = self.clone();

@@ -1,4 +1,5 @@
-//! Crashes: what was acknowledged is there afterwards, and nothing that was not proposed.
+//! Crash tests. After a crash, the data must contain every acknowledged write and nothing that was
+//! never proposed.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +16,7 @@ use types::{ApiMode, Bytes, RequestContext};
 
 use crate::support::{Store, bytes, pair};
 
-/// What the data should be.
+/// The expected contents of the store.
 type State = BTreeMap<Bytes, Bytes>;
 
 enum Write {
@@ -24,7 +25,7 @@ enum Write {
 }
 
 impl Write {
-    /// A random one, and what it makes of `state`.
+    /// Proposes a random write and applies it to the model `state`.
     fn propose(store: &Store, ctx: &RequestContext, state: &mut State, rng: &mut Rng) -> Write {
         let key = bytes(["a", "b", "c", "d"][rng.range(0..4) as usize]);
         let text = rng.range(0..1000).to_string();
@@ -45,7 +46,7 @@ impl Write {
                 Write::Swapped(storage.raw_compare_and_swap(ctx, "", key, expected, new, 0))
             }
             2 => {
-                // Two keys that must come or go together.
+                // These two keys must be written atomically.
                 let pairs = vec![pair("x", &text), pair("y", &text)];
                 state.extend(pairs.iter().map(|pair| (pair.key.clone(), pair.value.clone())));
                 Write::Done(store.storage.raw_batch_put(ctx, "", pairs, &[]))
@@ -57,7 +58,7 @@ impl Write {
         }
     }
 
-    /// Waits, and says whether it was acknowledged.
+    /// Waits for the write and returns whether it was acknowledged.
     fn wait(self) -> bool {
         match self {
             Write::Done(proposal) => proposal.wait().is_ok(),
@@ -66,11 +67,11 @@ impl Write {
     }
 }
 
-/// The power is cut in one of so many operations of the disk.
+/// Power is lost at a random disk operation within this many operations.
 const OPERATIONS: u64 = 40;
 
-/// One store, many commands, some of which wait together, and a power cut in one of the operations that bring them to the
-/// disk. Returns how many were acknowledged.
+/// Proposes batches of random writes until a simulated power loss, then restarts the store and
+/// checks its data. Returns the number of acknowledged writes.
 fn round(seed: u64) -> usize {
     let mut rng = Rng::new(seed);
     let engine = MemoryEngine::with_journal();
@@ -78,7 +79,7 @@ fn round(seed: u64) -> usize {
     let ctx = store.context(b"k");
     store.disk.cut_power_after(rng.range(0..OPERATIONS));
 
-    // What the data were after each command.
+    // The expected state after each command.
     let mut states = vec![State::new()];
     let (mut acknowledged, mut is_cut) = (0, false);
     while !is_cut {
@@ -106,7 +107,7 @@ fn round(seed: u64) -> usize {
     acknowledged
 }
 
-/// The store that a crash leaves.
+/// Restarts the store from a crashed engine and disk.
 fn restarted(store: &Store, engine: MemoryEngine, disk: SimFs) -> Store {
     Store::open(Arc::new(engine), disk, store.clock.clone(), StorageOptions::default())
 }
@@ -145,14 +146,14 @@ fn what_was_acknowledged_to_threads_survives_a_crash_at_any_moment() {
         }
         let images: Vec<_> = (0..CRASHES)
             .map(|round| {
-                // Lets the writers get on before each crash: at least one of them has written again.
+                // Let at least one writer make progress before each crash.
                 let target = round as u64;
                 while acknowledged.iter().all(|n| n.load(Ordering::SeqCst) <= target) {
                     std::thread::yield_now();
                 }
                 let before = acknowledged.each_ref().map(|n| n.load(Ordering::SeqCst));
                 let seen: [u64; WRITERS] = std::array::from_fn(|writer| number(&store, writer));
-                // In this order: the engine never has what the log does not have.
+                // Crash the engine first, so that its image is never ahead of the Raft log's.
                 (engine.crash(&mut rng), store.disk.crash(&mut rng), before, seen)
             })
             .collect();
@@ -166,14 +167,14 @@ fn what_was_acknowledged_to_threads_survives_a_crash_at_any_moment() {
             let (before, seen, there) = (before[writer], seen[writer], number(&found, writer));
             assert!(
                 before <= there,
-                "writer {writer}: {before} was acknowledged, {there} is there"
+                "writer {writer}: {before} was acknowledged, but {there} was recovered"
             );
-            assert!(seen <= there, "writer {writer}: {seen} was read, {there} is there");
+            assert!(seen <= there, "writer {writer}: {seen} was read, but {there} was recovered");
         }
     }
 }
 
-/// What a writer has written last.
+/// Returns the last number that a writer has stored.
 fn number(store: &Store, writer: usize) -> u64 {
     let value = store.get(&format!("writer {writer}"));
     value.map_or(0, |value| u64::from_be_bytes(value[..].try_into().unwrap()))

@@ -1,5 +1,6 @@
-//! Syncs that fail once, anywhere in a store with its engine, its log and its snapshots; then a power cut, or a restart
-//! and then a power cut. Every write that was acknowledged is there.
+//! Injects a single fsync failure anywhere in a store's engine, Raft log or snapshot files. The
+//! failure is followed by a power loss, or by a restart and then a power loss. Every acknowledged
+//! write must survive.
 
 use std::{fs::File, path::Path};
 
@@ -8,13 +9,14 @@ use runtime::testing::FailingDisk;
 
 use crate::support::{Store, bytes};
 
-/// Of so many syncs one fails, in a life of its own.
+/// Every `STEP`-th fsync is failed, each in a separate run.
 const STEP: usize = 5;
 
-/// Writes that a life has time for.
+/// The maximum number of writes between restarts.
 const WRITES: u32 = 20;
 
-/// Writes until one is refused, and tells how many were acknowledged. What is applied becomes tables now and then.
+/// Writes until a write fails or `WRITES` have succeeded, and returns the total number
+/// acknowledged. Flushes the engine to SSTs periodically.
 fn write(store: &Store, acknowledged: u32) -> u32 {
     let context = store.context(b"");
     for number in acknowledged..acknowledged + WRITES {
@@ -37,7 +39,8 @@ fn check(kind: Kind, dir: &Path, acknowledged: u32, case: &str) -> Store {
     store
 }
 
-/// Returns whether the sync after `successes` others came, and failed.
+/// Runs one case in which the fsync after `successes` successful ones fails. Returns whether the
+/// run reached that fsync.
 fn live_and_die(kind: Kind, successes: u64) -> bool {
     let scratch = tempfile::tempdir().unwrap();
     let [live, at_once, after] = ["live", "at-once", "after"].map(|name| scratch.path().join(name));
@@ -45,7 +48,7 @@ fn live_and_die(kind: Kind, successes: u64) -> bool {
         std::fs::create_dir_all(live.join(folder)).unwrap();
     }
     let disk = FailingDisk::new(&live).unwrap();
-    // That these are there is the business of the data directory.
+    // In a real store, the data directory code makes these directories durable.
     File::open(&live).unwrap().sync_all().unwrap();
 
     disk.fail_sync(successes);
@@ -56,23 +59,23 @@ fn live_and_die(kind: Kind, successes: u64) -> bool {
     if let Ok(store) = first {
         store.storage.shutdown();
     }
-    let case = format!("{kind}, after {successes} syncs");
+    let case = format!("{kind}, after {successes} fsyncs");
     disk.cut_power(&at_once).unwrap();
-    drop(check(kind, &at_once, acknowledged, &format!("{case} and a power cut")));
+    drop(check(kind, &at_once, acknowledged, &format!("{case} and a power loss")));
 
     disk.restart();
     let store = check(kind, &live, acknowledged, &format!("{case} and a restart"));
     let acknowledged = write(&store, acknowledged);
     disk.cut_power(&after).unwrap();
     drop(store);
-    check(kind, &after, acknowledged, &format!("{case}, a restart and a power cut"));
+    check(kind, &after, acknowledged, &format!("{case}, a restart and a power loss"));
     has_failed
 }
 
 fn no_acknowledged_write_is_lost_by_a_sync_that_fails_once(kind: Kind) {
     let failed = (0..).step_by(STEP).take_while(|&syncs| live_and_die(kind, syncs)).count();
-    println!("{failed} syncs of {kind} and its store failed");
-    assert!(10 < failed, "{failed}");
+    println!("injected {failed} fsync failures with {kind}");
+    assert!(10 < failed, "expected more than 10 injected failures, got {failed}");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! What a store promises when its disks are slow, failing or wrong, when too much is asked of it, and when it ends.
+//! Tests a store's guarantees with slow, failing or corrupt disks, under overload, and during
+//! shutdown.
 
 use std::{
     future::Future,
@@ -25,7 +26,7 @@ use crate::support::{
     planned::{Change, PlannedEngine},
 };
 
-/// A store on an engine with faults.
+/// A store whose engine and disk support fault injection.
 struct Faulty {
     store: Store,
     engine: Arc<PlannedEngine>,
@@ -44,7 +45,7 @@ impl Faulty {
         self.store.storage.raw_put(&self.ctx, "", bytes(key), bytes(value), 0)
     }
 
-    /// Proposes a write whose sync does not return before [`Store::settle`].
+    /// Proposes a write whose fsync blocks until [`Store::release_and_wait`] is called.
     fn propose_and_hold(&self, key: &str, value: &str) -> Proposal<()> {
         self.store.hold();
         let proposal = self.propose(key, value);
@@ -56,10 +57,11 @@ impl Faulty {
         self.store.storage.view()?.raw_get(&self.ctx, "", key.as_bytes())
     }
 
-    /// Nothing is acknowledged any more, and nothing can be read.
+    /// Asserts that the store has stopped and rejects all reads and writes.
     fn assert_stopped(&self) {
         let storage = &self.store.storage;
-        // Joins the threads, which tell after they have answered.
+        // Join the threads first, since they report the failure only after completing their
+        // requests.
         storage.shutdown();
         assert!(matches!(storage.stopped(), Some(engine::Error::Poisoned { .. })));
         assert_refused(self.propose("later", "x").wait());
@@ -67,10 +69,10 @@ impl Faulty {
         let read = self.get("later");
         assert!(matches!(read, Err(Error::Engine(engine::Error::Poisoned { .. }))), "{read:?}");
         let said = self.store.stops.said();
-        assert_eq!(said.len(), 1, "told once: {said:?}");
+        assert_eq!(said.len(), 1, "the failure should be reported exactly once: {said:?}");
     }
 
-    /// The store after a power cut and a start, with disks that work.
+    /// Simulates a power loss and restarts the store without faults.
     fn restarted(&self) -> Store {
         self.store.storage.shutdown();
         let mut rng = Rng::new(1);
@@ -87,16 +89,16 @@ where
     Pin::new(proposal).poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// It is not there, and may be tried again, perhaps elsewhere.
+/// Asserts a definite, retryable failure, meaning that the write was not applied.
 #[track_caller]
 fn assert_refused<T: std::fmt::Debug>(answer: Result<T>) {
-    let error = answer.expect_err("a refusal");
+    let error = answer.expect_err("the request should be rejected");
     assert!(matches!(error.class(), ErrorClass::BackOff | ErrorClass::Reroute), "{error}");
 }
 
 #[track_caller]
 fn assert_undetermined<T: std::fmt::Debug>(answer: Result<T>) {
-    let error = answer.expect_err("an outcome that is not known");
+    let error = answer.expect_err("the outcome should be undetermined");
     assert_eq!(error.class(), ErrorClass::Undetermined, "{error}");
 }
 
@@ -109,7 +111,7 @@ fn no_answer_leaves_and_nothing_is_seen_before_its_sync_has_returned() {
     assert_eq!(
         faulty.get("a").unwrap(),
         Some(bytes("old")),
-        "a read must not see what a crash takes back"
+        "a read must not see a write that a crash could lose"
     );
     faulty.store.settle(proposal).unwrap();
     assert_eq!(faulty.get("a").unwrap(), Some(bytes("new")));
@@ -132,7 +134,7 @@ fn writes_that_gather_during_a_sync_share_the_next_one() {
     let after = faulty.store.storage.statistics();
     assert_eq!((after.groups - before.groups, after.syncs - before.syncs), (2, 2));
     assert_eq!((after.commands - before.commands, after.waiting), (WRITES + 1, 0));
-    assert_eq!(after.group_sizes.buckets[9], 1, "one group of 256 to 511: {:?}", after.group_sizes);
+    assert_eq!(after.group_sizes.buckets[9], 1, "expected one group of 256 to 511 entries: {:?}", after.group_sizes);
 }
 
 #[test]
@@ -145,7 +147,7 @@ fn what_is_applied_together_goes_into_the_engine_in_bounded_batches() {
     faulty.store.settle(first).unwrap();
     gathered.into_iter().for_each(|proposal| proposal.wait().unwrap());
     let largest = faulty.engine.largest_batch.load(Ordering::Relaxed);
-    // The one that goes beyond the bound is the last.
+    // A batch ends with the first write that exceeds the limit.
     let most = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
     assert!(VALUE_BYTES < largest && largest < most, "{largest} bytes");
 }
@@ -159,12 +161,12 @@ fn after_a_failed_sync_nothing_is_acknowledged() {
     let in_sync = faulty.propose_and_hold("a", "new");
     let waiting: Vec<_> = (0..10).map(|_| faulty.propose("b", "x")).collect();
 
-    // It was written, and nobody knows whether it is durable.
+    // This write reached the log, but may or may not be durable.
     assert_undetermined(faulty.store.settle(in_sync));
-    // These never came to the log: a definite answer.
+    // These writes never reached the log, so they fail definitely.
     waiting.into_iter().for_each(|proposal| assert_refused(proposal.wait()));
     faulty.assert_stopped();
-    assert_eq!(faulty.store.disk.syncs(), syncs + 1, "a failed sync is never tried again");
+    assert_eq!(faulty.store.disk.syncs(), syncs + 1, "a failed fsync must not be retried");
 
     let found = faulty.restarted();
     assert!([Some(bytes("old")), Some(bytes("new"))].contains(&found.get("a")));
@@ -178,7 +180,7 @@ fn what_the_engine_fails_to_take_is_not_acknowledged_and_comes_with_the_next_sta
     faulty.engine.memory.fail_next_write(io::ErrorKind::Other);
     assert_undetermined(faulty.propose("a", "new").wait());
     faulty.assert_stopped();
-    assert_eq!(faulty.restarted().get("a"), Some(bytes("new")), "the log has it");
+    assert_eq!(faulty.restarted().get("a"), Some(bytes("new")), "the write should be replayed from the Raft log");
 }
 
 #[test]
@@ -231,7 +233,7 @@ fn a_panic_in_the_engine_hangs_nobody() {
     }
     assert_refused(faulty.propose("later", "x").wait());
     faulty.store.storage.shutdown();
-    assert_eq!(faulty.store.stops.said().len(), 1, "whoever runs the store hears of it");
+    assert_eq!(faulty.store.stops.said().len(), 1, "the panic should be reported once");
 }
 
 #[test]
@@ -245,19 +247,19 @@ fn a_store_that_is_shut_down_answers_what_waits() {
     }));
     std::thread::scope(|scope| {
         scope.spawn(|| faulty.store.storage.shutdown());
-        // Whether it is taken before or refused after the end: nothing hangs.
+        // This write races with shutdown. It may be accepted or rejected, but must not hang.
         writes.push(("late".to_owned(), faulty.propose("late", "x")));
         faulty.store.disk.release_syncs();
     });
     assert_refused(faulty.propose("after", "x").wait());
-    assert!(faulty.store.storage.stopped().is_none(), "nothing has failed");
+    assert!(faulty.store.storage.stopped().is_none(), "a clean shutdown is not a failure");
 
     let found = faulty.restarted();
     for (key, write) in writes {
         match write.wait() {
             Ok(()) => assert_eq!(found.get(&key), Some(bytes("x")), "{key} was acknowledged"),
             Err(error) if error.class() == ErrorClass::Undetermined => {}
-            Err(_) => assert_eq!(found.get(&key), None, "{key} was refused"),
+            Err(_) => assert_eq!(found.get(&key), None, "{key} was rejected"),
         }
     }
 }
@@ -294,7 +296,7 @@ fn a_full_queue_refuses_and_recovers() {
     }
 }
 
-/// Counts its calls.
+/// A waker that counts its wakeups.
 #[derive(Default)]
 struct Counter(AtomicU64);
 
@@ -317,7 +319,8 @@ fn the_last_waker_is_woken_once_for_answers_that_come_together() {
         }
     }
     faulty.store.settle(first).unwrap();
-    // The first comes after them, the second after their wakers were woken.
+    // The first put completes after the proposals, and the second after their wakers have been
+    // woken.
     faulty.store.put("a", "2");
     faulty.store.put("a", "3");
     assert_eq!((old.0.load(Ordering::SeqCst), new.0.load(Ordering::SeqCst)), (0, 1));
@@ -330,10 +333,10 @@ fn the_threads_end_with_the_last_handle() {
     faulty.store.put("a", "1");
     let engine = Arc::downgrade(&faulty.engine);
     drop(faulty);
-    assert!(engine.upgrade().is_none(), "nobody has the engine any more");
+    assert!(engine.upgrade().is_none(), "the engine should have been dropped");
 }
 
-/// A scheduler that answers when it is told to.
+/// A fake scheduler that does not pin the key mode until the test responds.
 #[derive(Default)]
 struct SlowLatch {
     content: Arc<Mutex<LatchContent>>,
@@ -383,7 +386,7 @@ fn first_writes_wait_for_the_latch_and_hold_nobody_else() {
         let mut first = store.storage.raw_put(&ctx, "", bytes("a"), bytes("1"), 0);
         let mut second = store.storage.raw_batch_put(&ctx, "", vec![pair("b", "1")], &[]);
         assert!(poll(&mut first).is_pending() && poll(&mut second).is_pending());
-        assert_eq!(store.storage.statistics().commands, 0, "nothing is proposed yet");
+        assert_eq!(store.storage.statistics().commands, 0, "nothing should be proposed yet");
         assert_eq!((store.get("a"), store.storage.key_mode()), (None, None));
 
         latch.answer(mode);
@@ -417,7 +420,7 @@ fn nothing_is_written_before_the_record_of_the_latch() {
     engine.plan(&[Change::DiskFull]);
     assert_eq!(put("a").unwrap_err().class(), ErrorClass::BackOff);
     assert_eq!((store.get("a"), recorded()), (None, None));
-    // The mode is known, its record is not there: the next write brings it.
+    // The key mode is now known but not recorded. The next write records it.
     put("b").unwrap();
     assert_eq!(recorded(), Some(KeyMode::Raw));
 }
@@ -499,7 +502,7 @@ fn large_transactional_writes_take_turns_and_hold_up_no_small_ones() {
     store.settle(small).unwrap().unwrap();
 }
 
-/// Carries out a transactional command, which nothing about its keys is against.
+/// Executes a transactional command, and panics on a key error.
 fn write<C: Command>(store: &Store, ctx: RequestContext, command: C) -> Result<C::Answer> {
     let written = store.settle(store.storage.txn_write(&ctx, command))?;
     Ok(written.unwrap_or_else(|error| panic!("{error:?}")))

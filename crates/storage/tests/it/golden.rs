@@ -1,9 +1,14 @@
-//! Runs the scripts of `golden/raw`: each begins with the property that it shows, then commands, then what happened.
+//! Runs the golden scripts in `golden/raw`. Each script starts with a comment that states the
+//! property it tests, followed by commands and their expected output.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p storage --test it golden::` writes them anew; keep only a difference that you can
-//! explain. Keys are texts; `r0/name` is the raw key `name` of keyspace 0 in v2 (`x0/` transactional, `r1/` keyspace
-//! 1), `size/N` is N bytes. Every command is sent to the region of its key, unless `at=KEY`, `region=`, `peer=`,
-//! `cluster=`, `store=`, `version=`, `conf_ver=`, `epoch=none` or `context=none` say otherwise.
+//! Regenerate the output with `UPDATE_GOLDENFILES=1 cargo test -p storage --test it golden::`, and
+//! review the diff.
+//!
+//! Keys are plain strings. In API v2, `r0/name` is the raw key `name` in keyspace 0, `r1/name` is
+//! the same key in keyspace 1, and `x0/name` is a transactional key. `size/N` stands for N bytes.
+//! Each command is sent to the region of its key, unless that is overridden with `at=KEY`,
+//! `region=`, `peer=`, `cluster=`, `store=`, `version=`, `conf_ver=`, `epoch=none` or
+//! `context=none`.
 
 use std::{
     collections::BTreeMap,
@@ -42,8 +47,8 @@ fn scripts() {
     assert!(25 <= scripts.len(), "only {} scripts were found", scripts.len());
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
-        assert!(text.starts_with("# "), "{} does not begin with its property", script.display());
-        // The name of the script stands in front of the difference.
+        assert!(text.starts_with("# "), "{} must start with a comment that states the property it tests", script.display());
+        // Print the script name, so that it appears above any diff.
         println!("{}", script.display());
         goldenscript::run(&mut Script::default(), &script).unwrap();
     }
@@ -56,7 +61,7 @@ struct Script {
     store: Option<Store>,
     latch: Option<Arc<TestLatch>>,
     views: BTreeMap<String, View>,
-    /// Writes that were proposed while the log is not synced.
+    /// Writes that were proposed while log fsyncs are blocked.
     later: Vec<(String, Later)>,
 }
 
@@ -65,7 +70,7 @@ enum Later {
     Swapped(Proposal<Swapped>),
 }
 
-/// A scheduler's latch.
+/// A fake scheduler that pins the key mode.
 #[derive(Debug)]
 struct TestLatch {
     held: Mutex<Option<KeyMode>>,
@@ -229,23 +234,23 @@ impl Script {
     }
 
     fn settle(&self, write: Later) -> String {
-        let store = self.store.as_ref().expect("a write has a store");
+        let store = self.store.as_ref().expect("a store should be open");
         match write {
             Later::Done(proposal) => show(store.settle(proposal), |()| "ok".to_owned()),
             Later::Swapped(proposal) => show(store.settle(proposal), show_swapped),
         }
     }
 
-    /// Has the log synced, and shows the answers to what was proposed meanwhile.
+    /// Unblocks log fsyncs and prints the results of the pending writes.
     fn commit(&mut self) -> Fallible<String> {
         let mut cx = Context::from_waker(Waker::noop());
         for (shown, write) in &mut self.later {
-            // A write that waits for the latch is proposed when it is polled.
+            // A write that is waiting for the key mode is only proposed when it is polled.
             let pending = match write {
                 Later::Done(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
                 Later::Swapped(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
             };
-            assert!(pending, "{shown} was answered before the sync");
+            assert!(pending, "{shown} completed before the fsync");
         }
         let mut out = String::new();
         for (shown, write) in std::mem::take(&mut self.later) {
@@ -316,7 +321,7 @@ impl Script {
         Ok(format!("examined {}, removed {}{end}\n", sweep.examined, sweep.removed))
     }
 
-    /// What lies in the engine.
+    /// Prints the contents of the engine.
     fn dump(&mut self, args: &mut ArgumentConsumer<'_>) -> Fallible<String> {
         let with_meta = args.next_pos() == Some("meta");
         let snapshot = self.store()?.engine.snapshot()?;
@@ -327,7 +332,7 @@ impl Script {
             let mut iter = snapshot.iter(family, &KeyRange::all())?;
             let mut valid = iter.seek_to_first()?;
             while valid {
-                // Bytes of meta data are pinned elsewhere.
+                // The metadata encoding is covered by other golden tests.
                 let value = if with_meta { "…".to_owned() } else { key::display(iter.value()) };
                 writeln!(out, "{} {} = {value}", family.name(), key::display(iter.key()))?;
                 valid = iter.next()?;
@@ -355,7 +360,7 @@ impl Script {
     }
 }
 
-/// The arguments that change a context, taken out before the others are read.
+/// The arguments that override the request context. They are consumed before all other arguments.
 struct ContextArgs<'a>(Vec<(&'static str, &'a str)>);
 
 impl<'a> ContextArgs<'a> {
@@ -370,7 +375,7 @@ impl<'a> ContextArgs<'a> {
         )
     }
 
-    /// The context of a command about `key`, with what the script changes in it.
+    /// Builds the request context for `key` and applies the overrides.
     fn context(&self, script: &Script, key: &[u8]) -> Fallible<RequestContext> {
         let at = self
             .0
@@ -404,7 +409,7 @@ impl<'a> ContextArgs<'a> {
                 ("api", "v1") => ctx.api_version = ApiVersion::V1,
                 ("api", "v1ttl") => ctx.api_version = ApiVersion::V1Ttl,
                 ("api", "v2") => ctx.api_version = ApiVersion::V2,
-                (name, value) => return Err(format!("{name} can't be {value}").into()),
+                (name, value) => return Err(format!("invalid value for {name}: {value}").into()),
             }
         }
         Ok(ctx)
@@ -415,7 +420,7 @@ fn parse_numbers(text: Option<&str>) -> Fallible<Vec<u64>> {
     text.map_or(Ok(Vec::new()), |text| text.split('/').map(|number| Ok(number.parse()?)).collect())
 }
 
-/// `none` is no value.
+/// Parses a value, where `none` means an absent value.
 fn parse_value(text: &str) -> Fallible<Option<Bytes>> {
     if text == "none" { Ok(None) } else { parse_bytes(text).map(Some) }
 }

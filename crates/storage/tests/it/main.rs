@@ -1,5 +1,6 @@
-//! The tests of this crate from outside, in one program: `cargo test -p storage --test it project1::` runs one module.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! The integration tests of this crate, built as one binary. To run one module, use a filter like
+//! `cargo test -p storage --test it project1::`.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 runtime::answer_for_the_disk!();
 

@@ -1,8 +1,9 @@
-//! Random commands against a model: an ordered map with moments of expiry.
+//! Runs random commands against both the store and a model, which is an ordered map with expiry
+//! times.
 //!
-//! Many commands are applied together, since the log is not synced before a test wants to see their answers; so a
-//! compare-and-swap meets the effects of commands of its own batch. The model executes them in the order in which they were
-//! proposed.
+//! Log fsyncs are blocked until the test needs the results, so many commands are applied in one
+//! batch. This checks that a compare-and-swap sees earlier commands from its own batch. The model
+//! executes commands in the order in which they were proposed.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
@@ -13,7 +14,7 @@ use types::{ApiMode, Bytes, RequestContext};
 
 use crate::support::Store;
 
-/// Keys are few, so that commands meet.
+/// The number of distinct keys. It is small so that commands often conflict.
 const KEYS: u8 = 12;
 
 #[derive(Clone, Debug)]
@@ -47,7 +48,7 @@ enum Action {
         start: u8,
         len: u8,
     },
-    /// Waits for what was proposed, and compares answers and data.
+    /// Waits for all proposals, and compares their results and the data with the model.
     Commit,
     Sweep {
         keys_max: usize,
@@ -85,7 +86,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     vec(action, 1..120)
 }
 
-/// What the data should be: values and the moments at which they end.
+/// The expected data, which maps keys to values and expiry times.
 #[derive(Debug, Default)]
 struct Model(BTreeMap<Bytes, (Bytes, Option<u64>)>);
 
@@ -120,7 +121,7 @@ struct World {
     store: Store,
     model: Model,
     ctx: RequestContext,
-    /// Answers to come, with what they should be.
+    /// Pending proposals. Each compare-and-swap is paired with its expected result.
     done: Vec<Proposal<()>>,
     swapped: Vec<(Proposal<Swapped>, Swapped)>,
 }
@@ -141,7 +142,7 @@ impl World {
         let now_ms = self.store.clock.wall_ms();
         let storage = self.store.storage.clone();
         let ctx = self.ctx;
-        // Without a time to live, and with none in mode v1.
+        // API mode v1 does not support TTLs.
         let ttl = |ttl_s: u64| if self.store.api.has_ttl() { ttl_s } else { 0 };
         match action {
             Action::Put { key, value, ttl_s } => {
@@ -176,7 +177,8 @@ impl World {
                 self.done.push(storage.raw_delete_range(&ctx, "", start, end));
             }
             Action::Destroy { start, len } => {
-                // It has no place in the log: everything before it is done first, and it before everything after it.
+                // Destroying a range bypasses the Raft log, so it must not overlap with other
+                // writes.
                 self.commit();
                 let (start, end) = (self.key(start), self.key(start + len));
                 self.model.remove_range(&start, &end);
@@ -199,14 +201,14 @@ impl World {
             }
             Action::Commit => self.commit(),
             Action::Sweep { keys_max } => {
-                // What has expired is not in the data any more, as far as anybody can tell.
+                // A sweep only deletes expired keys, so it must not change the visible data.
                 let before = self.model.pairs(&self.key(0), &self.key(KEYS), now_ms);
                 self.store.settle(storage.sweep_expired(keys_max)).unwrap();
                 self.commit();
                 assert_eq!(self.model.pairs(&self.key(0), &self.key(KEYS), now_ms), before);
             }
             Action::Advance { ms } => {
-                // Views read the clock: answers of the past are compared first.
+                // Views read the clock, so check the pending results before advancing it.
                 self.commit();
                 self.store.clock.advance(Duration::from_millis(ms));
             }
@@ -226,7 +228,7 @@ impl World {
         }
     }
 
-    /// Waits for everything and compares every answer and the whole data.
+    /// Waits for all pending proposals, and compares their results and all data with the model.
     fn commit(&mut self) {
         for proposal in self.done.drain(..) {
             self.store.settle(proposal).unwrap();
@@ -262,7 +264,7 @@ fn key(api: ApiMode, n: u8) -> Bytes {
 }
 
 fn text(value: u8) -> Bytes {
-    // 0 is the empty value.
+    // 0 maps to the empty value.
     Bytes::from(vec![b'v'; usize::from(value)])
 }
 
@@ -272,12 +274,13 @@ fn check(api: ApiMode, actions: Vec<Action>) {
         world.run(action);
     }
     world.commit();
-    // A sweep of everything leaves nothing that has expired in the engine.
+    // A full sweep must leave the visible data unchanged.
     while !world.store.settle(world.store.storage.sweep_expired(5)).unwrap().finished {}
     world.commit();
 }
 
-/// The same cases in every run, unless `PROPTEST_RNG_SEED` or `PROPTEST_CASES` ask for others.
+/// Returns a config that runs the same cases every time, unless `PROPTEST_RNG_SEED` or
+/// `PROPTEST_CASES` is set.
 fn config() -> ProptestConfig {
     let mut config = ProptestConfig { failure_persistence: None, ..ProptestConfig::default() };
     if config.rng_seed == RngSeed::Random {

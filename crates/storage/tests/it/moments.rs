@@ -1,4 +1,4 @@
-//! The moments that transactions read from.
+//! Tests the snapshots and timestamps of transactional reads.
 
 use std::{
     future::ready,
@@ -19,7 +19,7 @@ use types::{ApiMode, Bytes, KeyRange, RegionId, RequestContext, TimeStamp};
 
 use crate::support::{Store, bytes};
 
-/// A store with one key.
+/// A store with helpers for writing versions of a single key.
 struct Versions {
     store: Store,
     key: Bytes,
@@ -80,12 +80,12 @@ fn a_read_finds_the_same_in_a_later_moment() {
         versions.store.settle(collection.step(storage)).unwrap();
     }
     let gone = storage.txn_view_again(&ctx, TimeStamp(20)).unwrap();
-    assert!(gone.is_err(), "what a read at this version needs was removed");
+    assert!(gone.is_err(), "a read below the GC safe point should fail");
     let other = RequestContext { region_id: RegionId(99), ..ctx };
-    assert!(storage.txn_view_again(&other, TimeStamp(40)).is_err(), "there is no such region");
+    assert!(storage.txn_view_again(&other, TimeStamp(40)).is_err(), "a read of an unknown region should fail");
 }
 
-/// What a scheduler gives out now.
+/// A fake TSO that returns a fixed, settable timestamp.
 #[derive(Default)]
 struct Given(AtomicU64);
 

@@ -1,4 +1,5 @@
-//! The course's project 1, test by test, in terms of this crate: over the memory engine and over fjall.
+//! The tests of project 1 of the TinyKV course, ported to this crate's API. Each runs on the
+//! in-memory engine and on fjall.
 
 use std::{path::Path, sync::Arc};
 
@@ -21,7 +22,7 @@ fn fjall(dir: &Path) -> Arc<dyn Engine> {
     engine::open(Kind::Fjall, dir, &Options::default()).unwrap()
 }
 
-/// The course's server: four raw commands.
+/// The four raw operations of the course's standalone server.
 struct Course {
     ctx: RequestContext,
     store: Store,
@@ -144,7 +145,7 @@ fn test_iter_with_raw_delete_1() {
         let scan = RawScan { start: bytes("1"), limit: 10, ..RawScan::default() };
         let keys: Vec<_> =
             before.raw_scan(&course.ctx, &scan).unwrap().into_iter().map(|pair| pair.key).collect();
-        assert_eq!(keys, ["1", "2", "3", "4"], "a view taken before the delete");
+        assert_eq!(keys, ["1", "2", "3", "4"], "a view should not see a later delete");
         assert_eq!(before.raw_get(&course.ctx, "default", b"3").unwrap(), Some(bytes("233")));
         assert_eq!(course.get("default", "3").unwrap(), None);
     });

@@ -1,7 +1,8 @@
-//! A store to test, alone in its cluster: an engine, a simulated disk for its log, a clock that stands still, and contexts
-//! that fit.
+//! A standalone test store with a simulated disk for its Raft log and a manual clock, plus helpers
+//! for building request contexts.
 //!
-//! Its threads are those of every store. They get no ticks, so that nothing happens but what a test asks for.
+//! The store runs the same threads as in production. It never ticks on its own, so nothing happens
+//! unless a test triggers it.
 
 pub(crate) mod planned;
 
@@ -37,36 +38,36 @@ use types::{
     RegionId, RequestContext, StoreId, key,
 };
 
-/// The date at which every test begins, in seconds since 1970.
+/// The wall clock time at the start of every test, in Unix seconds.
 pub(crate) const BEGIN_S: u64 = 1_000_000;
 
-/// Longer than any test lasts, also by the clocks that tests advance.
+/// A tick interval that is longer than any test, even if the test advances the clock.
 const NO_TICKS: Duration = Duration::from_secs(1 << 32);
 
-/// The store's id. Regions are numbered 10, 20, …, their peers 11, 21, ….
+/// The store's ID. Its regions have the IDs 10, 20, … and their peers 11, 21, ….
 const STORE: StoreId = StoreId(1);
 
-/// A store.
+/// A standalone store under test.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) storage: Storage,
     pub(crate) engine: Arc<dyn Engine>,
-    /// Has the log.
+    /// The simulated disk that holds the Raft log.
     pub(crate) disk: SimFs,
     pub(crate) clock: Arc<SimClock>,
     pub(crate) api: ApiMode,
-    /// Why it has stopped, as often as it was said.
+    /// Records the fatal errors that the store reports.
     pub(crate) stops: Arc<Alone>,
     room: Arc<Mutex<DiskRoom>>,
 }
 
 impl Store {
-    /// A new store in memory.
+    /// Creates a store with an in-memory engine.
     pub(crate) fn new(api: ApiMode) -> Store {
         Store::with(api, Arc::new(MemoryEngine::new()), StorageOptions::default())
     }
 
-    /// A new store on an empty engine.
+    /// Bootstraps and opens a store on an empty engine.
     pub(crate) fn with(api: ApiMode, engine: Arc<dyn Engine>, options: StorageOptions) -> Store {
         let ident = StoreIdent { cluster_id: ClusterId(7), store_id: STORE, api };
         identity::bootstrap(&*engine, &ident, &first_regions(api)).unwrap();
@@ -74,7 +75,7 @@ impl Store {
         Store::open(engine, SimFs::new(), clock, options)
     }
 
-    /// A store that was there before.
+    /// Opens a store that was already bootstrapped.
     pub(crate) fn open(
         engine: Arc<dyn Engine>,
         disk: SimFs,
@@ -85,7 +86,7 @@ impl Store {
         Store::open_in(Path::new("/"), fs, engine, disk, clock, options).unwrap()
     }
 
-    /// The one in a folder of the machine, made if it is not there.
+    /// Opens a store in a directory on the real file system, and bootstraps it if needed.
     pub(crate) fn on_machine(kind: engine::Kind, dir: &Path) -> Result<Store> {
         let options = engine::Options { memtable_bytes: 64 << 10, ..engine::Options::default() };
         let engine = engine::open(kind, &dir.join("engine"), &options)?;
@@ -131,13 +132,13 @@ impl Store {
         Ok(Store { storage, engine, disk, clock, api, stops, room })
     }
 
-    /// The context of a client that knows where `user_key` is.
+    /// Returns a correctly routed request context for `user_key`.
     pub(crate) fn context(&self, user_key: &[u8]) -> RequestContext {
         let (stored, api_version) = match self.api {
             ApiMode::V1 | ApiMode::V1Ttl => (Bytes::copy_from_slice(user_key), ApiVersion::V1),
             ApiMode::V2 => (key::encode(user_key), ApiVersion::V2),
         };
-        let region = self.storage.region_at(&stored).expect("regions cover every key");
+        let region = self.storage.region_at(&stored).expect("some region should contain the key");
         RequestContext {
             region_id: region.id,
             epoch: Some(region.epoch),
@@ -148,18 +149,20 @@ impl Store {
         }
     }
 
-    /// Says what the disk has room for: the store sees it before the next request.
+    /// Sets the reported free disk space. Advances the clock by one tick, so that the store sees
+    /// the change before the next request.
     pub(crate) fn set_room(&self, room: DiskRoom) {
         *self.room.lock().unwrap() = room;
         self.clock.advance(NO_TICKS);
     }
 
-    /// Keeps the log from being synced: what is proposed from now on waits together.
+    /// Blocks Raft log fsyncs, so that subsequent proposals queue up as one batch.
     pub(crate) fn hold(&self) {
         self.disk.hold_syncs();
     }
 
-    /// Polls `future` once, lets go what was held, and waits. What the future proposes at once waits with the others.
+    /// Polls `future` once, unblocks fsyncs and waits for the result. Anything that the first poll
+    /// proposes joins the queued batch.
     pub(crate) fn settle<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let polled = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
@@ -170,24 +173,25 @@ impl Store {
         }
     }
 
-    /// Puts in the column family default.
+    /// Sets a key in the `default` column family.
     pub(crate) fn put(&self, key: &str, value: &str) {
         let ctx = self.context(key.as_bytes());
         self.storage.raw_put(&ctx, "", bytes(key), bytes(value), 0).wait().unwrap();
     }
 
-    /// Gets from the column family default.
+    /// Gets a key from the `default` column family.
     pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
         self.read(key, |view, ctx| view.raw_get(ctx, "", key.as_bytes()))
     }
 
-    /// Every pair of the column family default, where there is one region.
+    /// Returns all pairs in the `default` column family. The store must have a single region.
     pub(crate) fn all(&self) -> Vec<KvPair> {
         let scan = RawScan { limit: 10_000, ..RawScan::default() };
         self.read("", |view, ctx| view.raw_scan(ctx, &scan))
     }
 
-    /// Reads as a service does: right after a start a leader may still have to apply what it finds in its log.
+    /// Reads with a read index fallback, as the RPC service does. Right after startup, the leader
+    /// may still be applying its log.
     fn read<T>(&self, key: &str, read: impl Fn(&View, &RequestContext) -> Result<T>) -> T {
         let ctx = self.context(key.as_bytes());
         match read(&self.storage.view().unwrap(), &ctx) {
@@ -201,7 +205,7 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Its threads end with it, also when a test has failed meanwhile.
+        // Unblock fsyncs so that the store's threads can exit, even if the test has failed.
         self.disk.release_syncs();
     }
 }
@@ -216,7 +220,7 @@ fn first_regions(api: ApiMode) -> Vec<Region> {
     identity::bootstrap_ranges(api).into_iter().zip(1..).map(first).collect()
 }
 
-/// A disk that refuses is all the same to a test, whoever met it.
+/// Wraps a startup error as an engine I/O error, since tests do not care which component failed.
 fn failed(error: impl std::fmt::Display) -> Error {
     let (operation, path) = ("start", PathBuf::new());
     let source = Arc::new(std::io::Error::other(error.to_string()));
@@ -244,12 +248,13 @@ impl Wake for Unpark {
     }
 }
 
-/// There are no other stores, and no scheduler. Remembers why the store has stopped.
+/// The transport and event listener of a store with no other stores and no scheduler. Records fatal
+/// errors.
 #[derive(Debug, Default)]
 pub(crate) struct Alone(Mutex<Vec<String>>);
 
 impl Alone {
-    /// What was said, in order.
+    /// Returns the reported fatal errors in order.
     pub(crate) fn said(&self) -> Vec<String> {
         self.0.lock().unwrap().clone()
     }
@@ -257,11 +262,11 @@ impl Alone {
 
 impl Transport for Alone {
     fn send(&self, messages: Vec<StoreMessage>) {
-        panic!("a message to nobody: {messages:?}");
+        panic!("unexpected messages from a standalone store: {messages:?}");
     }
 
     fn send_snapshot(&self, message: Box<StoreMessage>, _: Descriptor, _: PathBuf) {
-        panic!("a snapshot for nobody: {message:?}");
+        panic!("unexpected snapshot from a standalone store: {message:?}");
     }
 }
 
@@ -276,12 +281,12 @@ impl Events for Alone {
     }
 }
 
-/// `text` as bytes.
+/// Converts a string to bytes.
 pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// A pair of texts.
+/// Creates a key-value pair from strings.
 pub(crate) fn pair(key: &str, value: &str) -> KvPair {
     KvPair { key: bytes(key), value: bytes(value) }
 }

@@ -1,4 +1,4 @@
-//! An engine in memory whose changes are refused, or strike a bug, as planned.
+//! An in-memory engine with fault injection. Tests plan which writes fail or panic.
 
 use std::{
     collections::VecDeque,
@@ -12,27 +12,27 @@ use std::{
 use engine::{Engine, Error, Family, MemoryEngine, Result, Snapshot, Statistics, WriteBatch};
 use types::{Bytes, KeyRange};
 
-/// The engine.
+/// An in-memory engine whose writes follow a fault plan.
 pub(crate) struct PlannedEngine {
     pub(crate) memory: MemoryEngine,
     plan: Mutex<VecDeque<Change>>,
-    /// Bytes of the largest batch so far.
+    /// The size of the largest write batch so far, in bytes.
     pub(crate) largest_batch: AtomicUsize,
 }
 
-/// What a write or delete-range does.
+/// The planned outcome of a write or range deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// Succeeds.
+    /// The operation succeeds.
     Done,
-    /// Is refused because the disk is full; nothing is written.
+    /// The operation fails with a disk full error and writes nothing.
     DiskFull,
-    /// Strikes a bug.
+    /// The operation panics.
     Panic,
 }
 
 impl PlannedEngine {
-    /// An empty engine without plans.
+    /// Creates an empty engine with no planned faults.
     pub(crate) fn new() -> Arc<PlannedEngine> {
         Arc::new(PlannedEngine {
             memory: MemoryEngine::with_journal(),
@@ -41,7 +41,8 @@ impl PlannedEngine {
         })
     }
 
-    /// What the next writes and delete-ranges do, in order; later ones succeed.
+    /// Plans the outcomes of the next writes and range deletions, in order. Later operations
+    /// succeed.
     pub(crate) fn plan(&self, changes: &[Change]) {
         *self.plan.lock().unwrap() = changes.iter().copied().collect();
     }
@@ -51,7 +52,7 @@ impl PlannedEngine {
         match planned {
             Change::Done => change(),
             Change::DiskFull => Err(Error::DiskFull { path: "test".into() }),
-            Change::Panic => panic!("a bug in the engine"),
+            Change::Panic => panic!("injected engine panic"),
         }
     }
 }
