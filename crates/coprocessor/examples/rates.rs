@@ -1,10 +1,11 @@
-//! How many rows a second plans take, over a table that lies in memory, on one core; and how long a point query takes.
-//! Time is that of the processor, so that other work on the machine matters little.
+//! Single-core coprocessor benchmark over an in-memory table. Reports scan throughput in rows per
+//! second and point query latency. It measures thread CPU time, so other load on the machine has
+//! little effect.
 //!
 //! ```text
-//! cargo run --release -p coprocessor --example rates [part of a plan's name]
+//! cargo run --release -p coprocessor --example rates [plan name filter]
 //! ```
-#![expect(clippy::unwrap_used, reason = "nothing depends on it")]
+#![expect(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -22,12 +23,13 @@ use types::{Bytes, KeyRange};
 const ROWS: i64 = 1 << 20;
 const TABLE: i64 = 1;
 const INDEX: i64 = 1;
-/// Each plan runs so often, and the best time counts.
+/// Number of rounds per plan. The fastest round is reported.
 const ROUNDS: usize = 10;
-/// Queries for single rows are made so often in each round.
+/// Number of point lookups per round.
 const POINTS: u32 = 100_000;
 
-/// `id BIGINT PRIMARY KEY, a INT, b VARCHAR(32), c DOUBLE, g INT, KEY ia (a)`: MySQL's types, by ids.
+/// MySQL type codes, in column id order, of the table
+/// `id BIGINT PRIMARY KEY, a INT, b VARCHAR(32), c DOUBLE, g INT, KEY ia (a)`.
 const TYPES: [i32; 5] = [8, 3, 15, 5, 3];
 const ID: usize = 0;
 const A: usize = 1;
@@ -35,10 +37,11 @@ const B: usize = 2;
 const C: usize = 3;
 const G: usize = 4;
 
-/// Pairs in the order of keys, one behind the other as in a block of an engine, and what is left of a range.
+/// Sorted key-value pairs stored contiguously, as in an SST block, with a cursor over the current
+/// range.
 struct Rows {
     data: Vec<u8>,
-    /// Where each key begins and ends; its value ends where the next key begins.
+    /// The start and end offset of each key. A value ends where the next key starts.
     keys: Vec<(usize, usize)>,
     next: usize,
     end: usize,
@@ -133,7 +136,7 @@ fn ordered(value: i64) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(&(value ^ i64::MIN).to_be_bytes()))
 }
 
-/// The column at a place of the scan.
+/// Returns a reference to the scan column at `offset`.
 fn column(place: i64) -> Expr {
     Expr { tp: Some(ExprType::ColumnRef.into()), val: ordered(place), ..Expr::default() }
 }
@@ -180,13 +183,13 @@ fn plan(executors: Vec<Executor>, answered: u32) -> Bytes {
     DagRequest { executors, output_offsets, ..DagRequest::default() }.encode_to_vec().into()
 }
 
-/// What this thread has had of a processor.
+/// Returns the CPU time used by the current thread.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
 }
 
-/// The best time of a plan, and the length of its answer.
+/// Returns the fastest run time of a plan and the size of its response in bytes.
 fn best(rows: &mut Rows, plan: &Bytes, ranges: &[KeyRange], times: u32) -> (Duration, usize) {
     let rounds = (0..ROUNDS).map(|_| {
         let (start, mut len) = (cpu_time(), 0);
@@ -210,7 +213,7 @@ fn main() {
     let entries = KeyRange::new(entry(0), entry(i64::MAX));
     let half = 500_000;
 
-    println!("{:<52} {:>12} {:>12}", "plan over a million rows", "rows/s", "answer");
+    println!("{:<52} {:>12} {:>12}", "plan (1M rows)", "rows/s", "response");
     for (name, range, plan) in [
         ("count(*)", &records, plan(vec![table(&[ID]), group(&[(Count, int(1))], vec![])], 1)),
         (
@@ -251,14 +254,14 @@ fn main() {
             ),
         ),
         (
-            "id, a, b, c where a < a thousandth",
+            "id, a, b, c where a < 1000 (0.1% of rows)",
             &records,
             plan(vec![table(&[ID, A, B, C]), less_than(1, 1000)], 4),
         ),
         ("id, a, b, c, g", &records, plan(vec![table(&[ID, A, B, C, G])], 5)),
-        ("a, from the index", &entries, plan(vec![index(&[A])], 1)),
+        ("a (index scan)", &entries, plan(vec![index(&[A])], 1)),
         (
-            "count(*) where a < half, from the index",
+            "count(*) where a < half (index scan)",
             &entries,
             plan(vec![index(&[A]), less_than(0, half), group(&[(Count, int(1))], vec![])], 1),
         ),
@@ -271,14 +274,14 @@ fn main() {
         println!("{name:<52} {:>12} {:>12}", format!("{rate:.1} M"), format!("{len} B"));
     }
 
-    println!("\n{:<52} {:>12} {:>12}", "query", "time", "answer");
+    println!("\n{:<52} {:>12} {:>12}", "query", "time", "response");
     let point = |handle| KeyRange::new(record(handle), record(handle + 1));
     let all = plan(vec![table(&[ID, A, B, C, G])], 5);
     let points: Vec<KeyRange> = (0..50).map(|nth| point(1 + nth * 1000)).collect();
     for (name, ranges, plan) in [
-        ("a row by its primary key", &points[..1], &all),
-        ("50 rows by their primary keys", &points[..], &all),
-        ("the first row", &[records.clone()][..], &plan(vec![table(&[ID]), limit(1)], 1)),
+        ("point get by primary key", &points[..1], &all),
+        ("50 point gets by primary key", &points[..], &all),
+        ("table scan with limit 1", &[records.clone()][..], &plan(vec![table(&[ID]), limit(1)], 1)),
     ] {
         if !name.contains(&wanted) {
             continue;

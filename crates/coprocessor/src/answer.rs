@@ -1,4 +1,4 @@
-//! The answer: `tipb::SelectResponse`, written while rows arrive.
+//! Incremental encoding of a `tipb::SelectResponse`.
 
 use prost::Message;
 use proto::tipb::{Chunk, SelectResponse};
@@ -8,25 +8,25 @@ use crate::Result;
 use crate::batch::Batch;
 use crate::context::Context;
 
-/// Rows of a chunk. Clients take any number.
+/// Maximum number of rows per chunk. Clients accept chunks of any size.
 const CHUNK_ROWS: usize = 1024;
-/// Bytes with which a chunk is full, however few rows it has.
+/// A chunk is full once it reaches this many bytes, regardless of its row count.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Rows that are encoded already.
+/// Builds an encoded response from batches of rows.
 ///
-/// One encoded message behind another is a message with the fields of both. Full chunks are therefore encoded at once,
-/// and an answer as large as a region lies in memory only once.
+/// Concatenating protobuf messages merges their fields. Each full chunk can therefore be encoded
+/// immediately, and a response as large as a region is held in memory only once.
 #[derive(Debug)]
 pub(crate) struct Answer {
-    /// The columns that go into it, in this order.
+    /// The offsets of the output columns, in output order.
     offsets: Vec<usize>,
-    /// Encoded messages, each with a full chunk.
+    /// Concatenated encoded messages, each holding one full chunk.
     full: Vec<u8>,
-    /// The rows of the chunk that is being filled.
+    /// The encoded rows of the current chunk.
     rows: Vec<u8>,
     row_count: usize,
-    /// Where datums of a row end.
+    /// Scratch buffer for the end offsets of a row's datums.
     ends: Vec<usize>,
 }
 
@@ -36,40 +36,41 @@ impl Answer {
         Answer { offsets, full, rows, row_count: 0, ends }
     }
 
-    /// Adds the selected rows of a batch.
+    /// Appends the selected rows of a batch.
     pub(crate) fn add(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<()> {
         if self.offsets.is_empty() {
             return Ok(());
         }
         for place in batch.places().iter() {
             let (row, ends) = (batch.row(place), &mut self.ends);
-            // Mostly about what it takes, and then there is one allocation for a query for one row.
+            // The stored size usually approximates the output size, so a point query allocates only
+            // once.
             self.rows.reserve(row.len());
             batch.schema().write(row, &self.offsets, ends, &mut self.rows, cx)?;
             self.row_count += 1;
             if self.row_count == CHUNK_ROWS || CHUNK_BYTES <= self.rows.len() {
                 let chunk = SelectResponse { chunks: self.chunk(), ..Default::default() };
-                chunk.encode(&mut self.full).expect("a vector takes any message");
+                chunk.encode(&mut self.full).expect("encoding into a Vec cannot fail");
                 self.rows.reserve(CHUNK_BYTES);
             }
         }
         Ok(())
     }
 
-    /// The message with all rows and warnings.
+    /// Returns the encoded response with all rows and warnings.
     pub(crate) fn finish(mut self, cx: Context<'_>) -> Vec<u8> {
         let rest = SelectResponse { chunks: self.chunk(), ..cx.into_response() };
         self.full.reserve_exact(rest.encoded_len());
-        rest.encode(&mut self.full).expect("a vector takes any message");
+        rest.encode(&mut self.full).expect("encoding into a Vec cannot fail");
         self.full
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.full.capacity() + self.rows.capacity()
     }
 
-    /// The rows that are in no chunk yet, as one, if there are any.
+    /// Takes the buffered rows as one chunk. Returns an empty list if there are no buffered rows.
     fn chunk(&mut self) -> Vec<Chunk> {
         if self.row_count == 0 {
             return Vec::new();

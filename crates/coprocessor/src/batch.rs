@@ -1,7 +1,8 @@
-//! Rows on their way from one executor to the next.
+//! Batches of rows passed between executors.
 //!
-//! Rows lie in a batch as they were read ([`rows`](crate::rows)). A column is decoded when an expression looks at it,
-//! for the rows that are selected by then. Filters only take rows out of the selection: nothing moves.
+//! A batch holds rows in their encoded form (see [`rows`](crate::rows)). A column is decoded when
+//! an expression first reads it, and only for the rows still selected at that point. Filters shrink
+//! the selection vector and never move row data.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -11,30 +12,31 @@ use crate::column::{Blobs, Column};
 use crate::context::Context;
 use crate::rows::{Decoded, Schema, put_record};
 
-/// Rows of the largest batches: their columns stay in the processor's cache.
+/// Maximum number of rows per batch, chosen so that decoded columns fit in the CPU cache.
 pub(crate) const ROWS_MAX: usize = 1024;
-/// A batch whose rows and texts have so many bytes is full, however few they are.
+/// A batch is full once its encoded rows and decoded strings reach this many bytes, regardless of
+/// its row count.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Some rows, and which of them are still wanted.
+/// A batch of rows with a selection vector.
 #[derive(Debug)]
 pub(crate) struct Batch {
     schema: Rc<Schema>,
-    /// How many rows there are, selected or not.
+    /// The total number of rows, including those that were filtered out.
     len: usize,
-    /// What the rows consist of. Empty if nobody wants more than the columns that are decoded.
+    /// The encoded rows. Empty if the plan needs only the decoded columns.
     rows: Blobs,
-    /// The selected rows, in their order; all of them if absent.
+    /// The positions of the selected rows, ascending. `None` selects all rows.
     selected: Option<Vec<u32>>,
     columns: Vec<Decoded>,
 }
 
-/// Places of rows in a batch, ascending.
+/// Row positions within a batch, in ascending order.
 #[derive(Clone, Debug)]
 pub(crate) enum Places<'a> {
-    /// The first so many.
+    /// All positions from 0 up to the given length.
     All(usize),
-    /// These.
+    /// An explicit list of positions.
     These(Cow<'a, [u32]>),
 }
 
@@ -46,7 +48,7 @@ impl Places<'_> {
         }
     }
 
-    /// The place of the `nth` row.
+    /// Returns the batch position of the `nth` row.
     #[inline]
     pub(crate) fn get(&self, nth: usize) -> usize {
         match self {
@@ -55,7 +57,7 @@ impl Places<'_> {
         }
     }
 
-    /// The places of some of the rows.
+    /// Returns the subset of positions at the given indices.
     pub(crate) fn pick(&self, these: &[u32]) -> Places<'static> {
         let places = these.iter().map(|&nth| self.get(nth as usize) as u32);
         Places::These(Cow::Owned(places.collect()))
@@ -67,7 +69,7 @@ impl Places<'_> {
 }
 
 impl Batch {
-    /// A batch without rows.
+    /// Creates an empty batch.
     pub(crate) fn new(schema: &Rc<Schema>) -> Batch {
         Batch {
             schema: schema.clone(),
@@ -78,7 +80,7 @@ impl Batch {
         }
     }
 
-    /// Forgets all rows, and takes others from here on.
+    /// Clears the batch and switches it to `schema`.
     pub(crate) fn reset(&mut self, schema: &Rc<Schema>) {
         if !Rc::ptr_eq(&self.schema, schema) {
             self.schema = schema.clone();
@@ -89,7 +91,7 @@ impl Batch {
         self.columns.clear();
     }
 
-    /// How many rows are selected.
+    /// Returns the number of selected rows.
     pub(crate) fn len(&self) -> usize {
         self.selected.as_ref().map_or(self.len, Vec::len)
     }
@@ -98,19 +100,19 @@ impl Batch {
         self.len() == 0
     }
 
-    /// Whether no more rows belong into it.
+    /// Returns whether the batch has reached its row or byte limit.
     pub(crate) fn is_full(&self) -> bool {
         ROWS_MAX <= self.len || BYTES_MAX <= self.rows.data_len() + data_len(&self.columns)
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         let columns = self.columns.iter().map(|decoded| decoded.column.memory());
         self.rows.memory() + columns.sum::<usize>() + self.len() * size_of::<u32>()
     }
 
-    /// The columns at `indexes` are decoded from each record that comes, so that they need not lie in a row that is
-    /// kept.
+    /// Decodes the columns at `indexes` eagerly as each record is pushed, so the encoded row need
+    /// not be retained for them.
     pub(crate) fn decode_at_once(&mut self, indexes: &[usize], capacity: usize) -> Result<()> {
         for &index in indexes {
             self.columns.push(Decoded::new(&self.schema, index, capacity)?);
@@ -118,7 +120,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Adds a record, whole or only its columns that are decoded at once.
+    /// Appends a record and decodes its eager columns. Also retains the encoded record if
+    /// `keep_row` is set.
     #[inline]
     pub(crate) fn push_record(&mut self, handle: i64, value: &[u8], is_kept: bool) -> Result<()> {
         if !self.columns.is_empty() {
@@ -131,18 +134,18 @@ impl Batch {
         Ok(())
     }
 
-    /// Adds a row that `write` appends to its argument.
+    /// Appends a row, which `write` encodes into the given buffer.
     pub(crate) fn push_row(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.rows.push_with(write);
         self.len += 1;
     }
 
-    /// Adds a row of which nothing is wanted but that it is there.
+    /// Appends a row without data, for plans that only need the row count.
     pub(crate) fn push_nothing(&mut self) {
         self.len += 1;
     }
 
-    /// The selected rows.
+    /// Returns the positions of the selected rows.
     pub(crate) fn places(&self) -> Places<'_> {
         match &self.selected {
             Some(selected) => Places::These(Cow::Borrowed(selected)),
@@ -150,26 +153,26 @@ impl Batch {
         }
     }
 
-    /// Leaves of the selected rows those at `places`.
+    /// Narrows the selection to `positions`, which must be a subset of the current selection.
     pub(crate) fn select(&mut self, places: Vec<u32>) {
         if places.len() < self.len() {
             self.selected = Some(places);
         }
     }
 
-    /// Leaves the first `len` of the selected rows.
+    /// Keeps only the first `len` selected rows.
     pub(crate) fn truncate(&mut self, len: usize) {
         if len < self.len() {
             self.select(self.places().iter().take(len).map(|place| place as u32).collect());
         }
     }
 
-    /// Leaves those of the selected rows that lie before `place`.
+    /// Keeps only the selected rows before `position`.
     pub(crate) fn cut(&mut self, place: usize) {
         self.truncate(self.places().iter().take_while(|&at| at < place).count());
     }
 
-    /// Decodes the columns at `indexes`, which ascend, unless they are.
+    /// Decodes the columns at `indexes` that are not decoded yet. `indexes` must be ascending.
     pub(crate) fn load(&mut self, indexes: &[usize], cx: &mut Context<'_>) -> Result<()> {
         let is_missing = |&&index: &&usize| self.columns.iter().all(|column| column.index != index);
         let mut missing = indexes.iter().filter(is_missing).peekable();
@@ -193,24 +196,24 @@ impl Batch {
         Ok(())
     }
 
-    /// A column that was loaded.
+    /// Returns a decoded column. Panics if the column was not loaded.
     pub(crate) fn column(&self, index: usize) -> &Column {
         let decoded = self.columns.iter().find(|column| column.index == index);
-        &decoded.expect("an executor loads what its expressions read").column
+        &decoded.expect("executor must load a column before reading it").column
     }
 
-    /// A row as it was read, for a batch with the same schema.
+    /// Returns the encoded row at `position`. It can be pushed to any batch with the same schema.
     pub(crate) fn row(&self, place: usize) -> &[u8] {
         self.rows.get(place)
     }
 
-    /// What the rows consist of.
+    /// Returns the schema of the rows.
     pub(crate) fn schema(&self) -> &Schema {
         &self.schema
     }
 }
 
-/// Bytes of texts in columns.
+/// Returns the total size in bytes of the strings in `columns`.
 fn data_len(columns: &[Decoded]) -> usize {
     columns.iter().map(|decoded| decoded.column.data_len()).sum()
 }

@@ -1,9 +1,9 @@
-//! Values of one column, one behind the other.
+//! Columnar storage for decoded values.
 
 use crate::codec::{DecodeError, datum::Datum, row};
 use crate::value::Type;
 
-/// Byte strings in one piece of memory.
+/// A list of byte strings stored in one contiguous buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Blobs {
     data: Vec<u8>,
@@ -15,7 +15,7 @@ impl Blobs {
         self.push_with(|data| data.extend_from_slice(blob));
     }
 
-    /// Adds what `write` appends to its argument.
+    /// Appends a byte string, which `write` writes into the given buffer.
     pub(crate) fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.data);
         self.ends.push(self.data.len());
@@ -35,18 +35,18 @@ impl Blobs {
         self.ends.clear();
     }
 
-    /// Bytes that the strings have together.
+    /// Returns the total length of all byte strings.
     pub(crate) fn data_len(&self) -> usize {
         self.data.len()
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.data.capacity() + self.ends.capacity() * size_of::<usize>()
     }
 }
 
-/// Decoded values of a column.
+/// The decoded values of one column.
 #[derive(Debug)]
 pub(crate) struct Column {
     ty: Type,
@@ -54,7 +54,7 @@ pub(crate) struct Column {
     nulls: Vec<bool>,
 }
 
-/// Values without what is NULL among them, for which something stands in.
+/// Typed column values. NULL rows hold a placeholder value.
 #[derive(Debug)]
 pub(crate) enum Values {
     Int(Vec<i64>),
@@ -76,7 +76,7 @@ impl Column {
         &self.values
     }
 
-    /// Which rows are NULL. Those past its end are not.
+    /// Returns the NULL flag of each row. Rows past the end of the slice are not NULL.
     pub(crate) fn nulls(&self) -> &[bool] {
         &self.nulls
     }
@@ -89,7 +89,7 @@ impl Column {
         }
     }
 
-    /// Adds a cell of a row, as it lies there.
+    /// Decodes and appends a raw cell in row format v2.
     #[inline]
     pub(crate) fn push_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
         match &mut self.values {
@@ -101,12 +101,11 @@ impl Column {
         Ok(())
     }
 
-    /// Adds an integer.
     pub(crate) fn push_int(&mut self, value: i64) -> Result<(), DecodeError> {
         self.push_datum(Datum::Int(value))
     }
 
-    /// Adds a datum, which has to be of the column's kind.
+    /// Appends a datum. Fails if it does not match the column type.
     pub(crate) fn push_datum(&mut self, datum: Datum<'_>) -> Result<(), DecodeError> {
         match (&mut self.values, datum) {
             (Values::Int(values), Datum::Int(value)) => values.push(value),
@@ -114,7 +113,7 @@ impl Column {
             (Values::Real(values), Datum::Real(value)) => values.push(value),
             (Values::Bytes(values), Datum::Bytes(value)) => values.push(&value),
             (_, Datum::Null) => self.push_null(),
-            _ => return Err(DecodeError::Invalid("value: it has not the type of its column")),
+            _ => return Err(DecodeError::Invalid("value: datum does not match the column type")),
         }
         Ok(())
     }
@@ -126,7 +125,7 @@ impl Column {
         self.nulls.push(true);
     }
 
-    /// Stands in for rows that nobody will look at, until there are `len`.
+    /// Pads the column to `len` rows with placeholders, which stand in for unselected rows.
     pub(crate) fn pad(&mut self, len: usize) {
         match &mut self.values {
             Values::Int(values) => values.resize(len, 0),
@@ -135,12 +134,12 @@ impl Column {
         }
     }
 
-    /// Bytes that byte strings have together.
+    /// Returns the total length of the byte strings, or 0 for a numeric column.
     pub(crate) fn data_len(&self) -> usize {
         if let Values::Bytes(values) = &self.values { values.data_len() } else { 0 }
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         let values = match &self.values {
             Values::Int(values) => values.capacity() * size_of::<i64>(),

@@ -1,37 +1,38 @@
-//! What goes through a whole request: how much it may still spend, what MySQL makes of odd values, and warnings.
+//! Per-request evaluation context: memory accounting, SQL mode handling and warnings.
 
 use proto::tipb;
 
 use crate::{Allowance, Error, Result};
 
-/// What a request says about itself beside its plan.
+/// The request options that affect evaluation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
-    /// The kind of statement, and what are warnings in it rather than errors.
+    /// TiDB's statement flags: the statement type, and which errors to downgrade to warnings.
     pub(crate) flags: u64,
-    /// MySQL's modes.
+    /// MySQL's `sql_mode` bits.
     pub(crate) sql_mode: u64,
-    /// How many warnings the answer may spell out.
+    /// The maximum number of warnings to include in the response.
     pub(crate) warnings: Option<u64>,
 }
 
-/// The state of a request.
+/// The evaluation context of one request.
 pub(crate) struct Context<'a> {
     allowance: &'a mut dyn Allowance,
-    /// Bytes that were held when all were counted last.
+    /// Memory usage in bytes at the last call to `report_memory`.
     counted: usize,
-    /// Bytes that came since, as far as anybody said so.
+    /// Bytes reported through `grow` since the last call to `report_memory`.
     grown: usize,
     settings: Settings,
     warnings: Vec<tipb::Error>,
     warning_count: i64,
 }
 
-/// Bytes that may come before the allowance is asked again. What grows bytes takes time as well.
+/// The budget is rechecked each time memory grows by this many bytes. Producing data takes time, so
+/// this also paces the deadline checks.
 const STEP: usize = 1 << 20;
-/// How many warnings an answer spells out if the request does not say. TiKV's number.
+/// The default limit on warnings in a response. Matches TiKV.
 const WARNINGS: u64 = 64;
-/// The most that MySQL lets anybody ask for.
+/// The largest warning limit that MySQL allows.
 const WARNINGS_MAX: u64 = 65_535;
 
 const IGNORE_TRUNCATE: u64 = 1;
@@ -48,7 +49,7 @@ const OUT_OF_RANGE: i32 = 1690;
 const DIVISION_BY_ZERO: i32 = 1365;
 const TRUNCATED: i32 = 1292;
 
-/// A value is too large for its type. `what` was computed.
+/// Returns MySQL's out-of-range error for the expression `expr`, whose result overflows type `ty`.
 pub(crate) fn out_of_range(ty: &str, what: &str) -> Error {
     let message = format!("{ty} value is out of range in '{what}'");
     Error::Value { code: OUT_OF_RANGE, message }
@@ -66,14 +67,14 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Says that `bytes` are held in all, and asks whether to go on.
+    /// Records a total memory usage of `bytes` and checks the budget.
     pub(crate) fn count(&mut self, bytes: usize) -> Result<()> {
         self.counted = bytes;
         self.grown = 0;
         self.allowance.check(bytes)
     }
 
-    /// Says that `bytes` have come since the last count; asks now and then whether to go on.
+    /// Records that memory usage grew by `bytes`. Checks the budget every [`CHECK_INTERVAL_BYTES`].
     #[inline]
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
         let before = self.grown / STEP;
@@ -81,15 +82,16 @@ impl<'a> Context<'a> {
         if before == self.grown / STEP { Ok(()) } else { self.check() }
     }
 
-    /// Asks whether to go on.
+    /// Checks the budget against the current memory usage.
     pub(crate) fn check(&mut self) -> Result<()> {
         self.allowance.check(self.counted + self.grown)
     }
 
-    /// A division by zero, whose result is NULL.
+    /// Handles a division by zero according to the statement flags and SQL mode. On success, the
+    /// result of the division is NULL.
     ///
     /// # Errors
-    /// If a statement that writes is to fail of it.
+    /// Returns MySQL error 1365 if a write statement in strict mode must fail on division by zero.
     pub(crate) fn divided_by_zero(&mut self) -> Result<()> {
         let Settings { flags, sql_mode, .. } = self.settings;
         let error = || Error::Value { code: DIVISION_BY_ZERO, message: "Division by 0".into() };
@@ -106,10 +108,11 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// A text of which only the front is a number of type `ty`, or nothing.
+    /// Handles a string that does not fully parse as a number of type `ty`.
     ///
     /// # Errors
-    /// If the statement is to fail of it.
+    /// Returns MySQL error 1292 unless the statement flags ignore truncation or downgrade it to a
+    /// warning.
     pub(crate) fn truncated(&mut self, ty: &str, text: &[u8]) -> Result<()> {
         const SHOWN: usize = 128;
         let error = || {
@@ -138,18 +141,19 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// How many warnings there are: those that are spelled out, and all.
+    /// Returns the number of stored warnings and the total warning count, for use with
+    /// `rollback_warnings`.
     pub(crate) fn warnings_noted(&self) -> (usize, i64) {
         (self.warnings.len(), self.warning_count)
     }
 
-    /// Takes back the warnings since there were so many.
+    /// Discards the warnings raised since the given checkpoint.
     pub(crate) fn forget_warnings(&mut self, (spelled, all): (usize, i64)) {
         self.warnings.truncate(spelled);
         self.warning_count = all;
     }
 
-    /// An answer that has nothing but the warnings.
+    /// Returns a response that contains only the warnings.
     pub(crate) fn into_response(self) -> tipb::SelectResponse {
         tipb::SelectResponse {
             warnings: self.warnings,

@@ -1,38 +1,39 @@
-//! Why there is no answer.
+//! Coprocessor errors.
 
-/// The result of a request.
+/// The result of a coprocessor operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What a request fails with. What a client does about it depends on the variant.
+/// A coprocessor request error. The variant determines how the client should react.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The data could not be read: a lock is in the way, which the client sees to before it asks again, or the engine
-    /// failed.
+    /// Reading from storage failed, either on a lock or with an engine error. After a lock error,
+    /// the client resolves the lock and retries.
     #[error(transparent)]
     Read(#[from] txn::Error),
-    /// MySQL's own error about a value, such as 1690 for a sum that is too large: the statement fails with that number.
+    /// A MySQL evaluation error, such as 1690 for an overflowing sum. The SQL statement fails with
+    /// this error code.
     #[error("{message}")]
     Value {
-        /// MySQL's number.
+        /// The MySQL error code.
         code: i32,
-        /// MySQL's text.
+        /// The MySQL error message.
         message: String,
     },
-    /// The plan is right, and asks for something that is not computed here.
+    /// The plan is valid but uses a feature that this coprocessor does not implement.
     #[error("{0} is not supported")]
     Unsupported(String),
-    /// The request makes no sense.
+    /// The request is malformed.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// What lies under a key is not what a table or an index has there.
-    #[error("key {key} does not hold a row: {why}", key = types::key::display(.key))]
+    /// A stored key-value pair is not a valid table record or index entry.
+    #[error("cannot decode row at key {key}: {why}", key = types::key::display(.key))]
     Corrupt {
-        /// The key, as its user names it.
+        /// The user key, without MVCC encoding.
         key: Vec<u8>,
-        /// What is wrong.
+        /// The decoding error.
         why: String,
     },
-    /// The time or the memory that the request may have is used up, or nobody waits for the answer any more.
+    /// The request exceeded its deadline or memory limit, or was cancelled.
     #[error("{0}")]
     GivenUp(String),
 }

@@ -1,21 +1,26 @@
-//! The coprocessor: computes on rows where they lie, so that only results travel.
+//! The coprocessor executes pushed-down SQL plans on the store, so that only the results cross the
+//! network.
 //!
-//! A SQL layer such as TinySQL keeps tables as keys and values ([`codec`]). It sends a plan, a chain of executors from a scan
-//! to what becomes of its rows, with ranges of keys and a timestamp, and gets rows back. It may also ask for statistics.
+//! A SQL layer such as TinySQL stores tables as key-value pairs (see [`codec`]). It sends a DAG
+//! request with key ranges and a timestamp, and receives the result rows. The request's plan is a
+//! chain of executors that starts with a scan. The SQL layer can also request statistics with
+//! [`analyze()`].
 //!
-//! # The walk of a plan
+//! # Execution
 //!
 //! ```text
-//!  Source ──pairs──▶ scan ──batches of columns──▶ selection ─▶ aggregation, top-n, ... ──▶ rows in the answer
+//!  Source ──KV pairs──▶ scan ──column batches──▶ selection ─▶ aggregation, top-n, ... ──▶ response rows
 //! ```
 //!
-//! - [`Source`] gives pairs of one moment, and fails at a lock. Part of an answer is never given: a lock, an error or a lapsed
-//!   deadline comes in its place.
-//! - Rows travel in batches that grow, so that a point query pays for one row and a long scan little for each.
-//! - A column is decoded when somebody looks at it. Expressions are compiled once, into steps over whole columns.
-//! - [`Allowance`] is asked after each batch whether to go on: about the deadline, about cancellation, and about memory.
+//! - [`Source`] reads key-value pairs from one snapshot and fails on a conflicting lock. Responses
+//!   are never partial. A lock, an error or an expired deadline fails the whole request.
+//! - Rows move in batches of increasing size. This keeps point queries cheap and amortises the
+//!   per-batch overhead of long scans.
+//! - Columns are decoded lazily. Expressions are compiled once into vectorised steps.
+//! - [`Budget`] is checked after each batch. It enforces the deadline, cancellation and the memory
+//!   limit.
 //!
-//! This crate is a core: it waits for nothing, and sees neither a clock nor the network.
+//! This crate is a pure core: it never waits, and has no access to the clock or the network.
 #![forbid(unsafe_code)]
 
 mod analyze;

@@ -1,10 +1,11 @@
-//! Rows as they lie in a batch: encoded. Cells are decoded into columns for expressions, or copied into the answer.
+//! The encoded rows of a batch. Cells are either decoded into columns for expressions, or copied
+//! into the response.
 //!
-//! | [`RowSource`] | a row is |
+//! | [`RowSource`] | Row encoding |
 //! |---|---|
-//! | a record of a table | its handle in eight bytes, then the value that the store has |
-//! | an entry of an index | the datums of its key, then its handle, if somebody asks for that |
-//! | computed | a datum for each column |
+//! | table record | the 8-byte handle, then the stored value |
+//! | index entry | the datums of the index key, then the handle if the plan reads it |
+//! | computed | one datum per column |
 
 use crate::codec::{
     DecodeError,
@@ -17,64 +18,68 @@ use crate::context::Context;
 use crate::value::{self, Type};
 use crate::{Error, Result};
 
-/// What rows of a batch consist of.
+/// The schema of the rows in a batch.
 #[derive(Debug)]
 pub(crate) struct Schema {
     pub(crate) source: RowSource,
     pub(crate) columns: Vec<ColumnInfo>,
 }
 
-/// Where rows come from, which says how they are encoded.
+/// The origin of rows, which determines their encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RowSource {
-    /// A record of a table.
+    /// A table record.
     Record { table: i64 },
-    /// An entry of an index.
+    /// An index entry.
     Entry { table: i64, index: i64 },
-    /// An executor.
+    /// The output of a projection or aggregation.
     Computed,
 }
 
-/// A column of rows.
+/// Describes one column of a schema.
 #[derive(Debug)]
 pub(crate) struct ColumnInfo {
-    /// What values are, or MySQL's number of a type that can't be read here.
+    /// The column's evaluation type, or the MySQL type code if the type is unsupported.
     pub(crate) ty: Result<Type, i32>,
-    /// By what records name it.
+    /// The column id used in encoded records.
     pub(crate) id: i64,
-    /// The value is the handle.
+    /// Whether the column holds the row handle.
     pub(crate) is_handle: bool,
-    /// What records have that are older than the column: a datum. NULL if there is none.
+    /// The encoded default datum, used for records written before the column was added. `None`
+    /// means NULL.
     pub(crate) default: Option<Box<[u8]>>,
 }
 
 impl ColumnInfo {
-    /// A column that an executor computes.
+    /// Returns the description of a computed column of type `ty`.
     pub(crate) fn computed(ty: Type) -> ColumnInfo {
         ColumnInfo { ty: Ok(ty), id: 0, is_handle: false, default: None }
     }
 }
 
-/// A column that is being decoded.
+/// A decoded column of a batch, filled row by row.
 #[derive(Debug)]
 pub(crate) struct Decoded {
-    /// Its place in the schema.
+    /// The column's offset in the schema.
     pub(crate) index: usize,
     pub(crate) column: Column,
-    /// Where the row before had it: rows of a table mostly look alike.
+    /// The position of the cell in the previous row. Rows of a table usually share a layout, so
+    /// this avoids a search.
     near: usize,
 }
 
 impl Decoded {
+    /// Creates an empty column for the schema column at `index`.
+    ///
     /// # Errors
-    /// If the column's type can't be read here.
+    /// Returns `Unsupported` if the column's type is not supported.
     pub(crate) fn new(schema: &Schema, index: usize, capacity: usize) -> Result<Decoded> {
         let ty = schema.columns[index].ty.map_err(unsupported)?;
         Ok(Decoded { index, column: Column::new(ty, capacity), near: 0 })
     }
 }
 
-/// Why a row does not get into the answer.
+/// An error from processing a row, before the row's key is attached to it.
 enum Flaw {
     Decode(DecodeError),
     Other(Error),
@@ -92,13 +97,13 @@ impl From<Error> for Flaw {
     }
 }
 
-/// A column of a type that can't be read here, by MySQL's number.
+/// Returns the error for a column with the unsupported MySQL type code `mysql`.
 pub(crate) fn unsupported(mysql: i32) -> Error {
-    Error::Unsupported(format!("a column of {}", value::name(mysql)))
+    Error::Unsupported(format!("column of {}", value::name(mysql)))
 }
 
 impl Schema {
-    /// Decodes a row into `columns`, which are ordered by their places.
+    /// Decodes a row into `columns`, which must be sorted by schema offset.
     pub(crate) fn decode(&self, row: &[u8], columns: &mut [Decoded]) -> Result<()> {
         if let RowSource::Record { .. } = self.source {
             let (handle, value) = record(row);
@@ -119,7 +124,7 @@ impl Schema {
         decode().map_err(|error| self.flawed(row, error.into()))
     }
 
-    /// Decodes a record into `columns`, which are ordered by their places.
+    /// Decodes a table record into `columns`, which must be sorted by schema offset.
     #[inline]
     pub(crate) fn decode_record(
         &self,
@@ -162,7 +167,7 @@ impl Schema {
         Ok(())
     }
 
-    /// Appends the cells at `offsets` to `out`, as datums. `ends` is room for notes.
+    /// Appends the cells at `offsets` to `out` as datums. `ends` is a scratch buffer.
     pub(crate) fn write(
         &self,
         row: &[u8],
@@ -246,7 +251,7 @@ impl Schema {
         Ok(())
     }
 
-    /// Why a row can't be read, with the key that it lies under.
+    /// Converts a failure into an [`Error`], attaching the row's key to decoding errors.
     fn flawed(&self, row: &[u8], flaw: Flaw) -> Error {
         match self.source {
             RowSource::Record { .. } => self.flawed_record(record(row).0, flaw),
@@ -275,20 +280,21 @@ fn corrupt(key: Vec<u8>, flaw: Flaw) -> Error {
     }
 }
 
-/// Appends a record to a batch's rows.
+/// Appends a record to `out` in the batch row encoding.
 pub(crate) fn put_record(handle: i64, value: &[u8], out: &mut Vec<u8>) {
     out.reserve(size_of::<i64>() + value.len());
     out.extend_from_slice(&handle.to_ne_bytes());
     out.extend_from_slice(value);
 }
 
-/// The counterpart of [`put_record`].
+/// Splits a row written by [`put_record`] into its handle and value.
 fn record(row: &[u8]) -> (i64, &[u8]) {
-    let (handle, value) = row.split_first_chunk().expect("a record begins with its handle");
+    let (handle, value) = row.split_first_chunk().expect("record row must start with an 8-byte handle");
     (i64::from_ne_bytes(*handle), value)
 }
 
-/// Handles lie in keys as signed integers, whatever the column says.
+/// Writes a handle with the signedness of its column. Keys always encode handles as signed
+/// integers.
 fn write_integer(ty: Result<Type, i32>, value: i64, out: &mut Vec<u8>) {
     if ty == Ok(Type::Uint) {
         datum::write_uint(out, value as u64);

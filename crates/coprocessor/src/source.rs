@@ -1,41 +1,43 @@
-//! Where rows come from, and how much may be spent on them.
+//! The interfaces through which a request reads data and checks its resource budget.
 
 use types::{Bytes, KeyRange};
 
 use crate::Result;
 
-/// The order in which a range is read.
+/// The scan direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Direction {
-    /// From the smallest key on.
+    /// Ascending key order.
     #[default]
     Forward,
-    /// From the largest key on.
+    /// Descending key order.
     Reverse,
 }
 
-/// Pairs of users' keys and values, as of one moment. A lock that may hide a value is an error.
+/// A snapshot of user keys and values. A read fails if it encounters a lock that may hide a visible
+/// value.
 pub trait Source {
-    /// Goes to the begin of `range`, in `direction`. With `keys_only`, values may be left out.
+    /// Starts a scan of `range` in `direction`. If `keys_only` is set, the source may omit values.
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()>;
 
-    /// The next pair of the range, valid until the next call; `None` at its end.
+    /// Returns the next key-value pair, or `None` at the end of the range. The pair is valid until
+    /// the next call.
     fn next(&mut self) -> Result<Option<(&[u8], &[u8])>>;
 
-    /// The value of one key. Does not disturb a range that is being read.
+    /// Returns the value of `key`. Does not affect a scan in progress.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;
 }
 
-/// What a request may spend. Asked after every batch of rows.
+/// The resource budget of a request. It is checked after every batch of rows.
 pub trait Allowance {
-    /// Whether to go on, with `bytes` of memory held in all.
+    /// Checks whether the request may continue, given its total memory usage of `bytes`.
     ///
     /// # Errors
-    /// [`GivenUp`](crate::Error::GivenUp), with the reason.
+    /// Returns an error such as [`Aborted`](crate::Error::Aborted) if the request must stop.
     fn check(&mut self, bytes: usize) -> Result<()>;
 }
 
-/// An allowance without bounds.
+/// A budget that never aborts a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unlimited;
 

@@ -1,31 +1,33 @@
-//! Types of values: the few that are computed with, and MySQL's, which lie in them.
+//! Evaluation types, and the mapping from MySQL column types to them.
 
-/// What is computed with. Both integers have 64 bits and lie in an `i64`; the type says how to read them.
+/// An evaluation type. Signed and unsigned integers are both stored as `i64`, and the type
+/// determines how the bits are interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Type {
-    /// A signed integer.
+    /// A signed 64-bit integer.
     Int,
-    /// An unsigned integer.
+    /// An unsigned 64-bit integer.
     Uint,
-    /// A floating point number.
+    /// A double-precision float.
     Real,
-    /// A byte string. Text is compared byte by byte, whatever its collation.
+    /// A byte string. Strings are compared bytewise, regardless of their collation.
     Bytes,
 }
 
-/// A type without the sign of integers: what a function is made for.
+/// An evaluation type without signedness. Each function signature operates on one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Integers.
+    /// Signed or unsigned integers.
     Int,
-    /// Floating point numbers.
+    /// Double-precision floats.
     Real,
     /// Byte strings.
     Bytes,
 }
 
 impl Type {
-    /// What values of a column of a MySQL type are; `None` if they can't be read here.
+    /// Returns the evaluation type for a MySQL type code and column flags, or `None` if the type is
+    /// unsupported.
     pub(crate) fn of_column(mysql: i32, flag: u32) -> Option<Type> {
         Some(match mysql {
             TINY | SHORT | LONG | LONG_LONG | INT24 | YEAR if !is_unsigned(flag) => Type::Int,
@@ -36,7 +38,7 @@ impl Type {
         })
     }
 
-    /// The type without its sign.
+    /// Returns the type's kind, dropping signedness.
     pub(crate) fn kind(self) -> Kind {
         match self {
             Type::Int | Type::Uint => Kind::Int,
@@ -47,7 +49,7 @@ impl Type {
 }
 
 impl Kind {
-    /// The type with a sign.
+    /// Returns the type of this kind with the given signedness, which only affects integers.
     pub(crate) fn signed(self, is_unsigned: bool) -> Type {
         match self {
             Kind::Int if is_unsigned => Type::Uint,
@@ -58,13 +60,13 @@ impl Kind {
     }
 }
 
-/// Whether flags of a type say that an integer has no sign.
+/// Returns whether MySQL's `UNSIGNED` flag is set.
 pub(crate) fn is_unsigned(flag: u32) -> bool {
     const UNSIGNED: u32 = 32;
     flag & UNSIGNED != 0
 }
 
-/// What MySQL calls a type that can't be read here.
+/// Returns the name of an unsupported MySQL type, for error messages.
 pub(crate) fn name(mysql: i32) -> String {
     let name = match mysql {
         0 | 246 => "DECIMAL",
@@ -81,7 +83,7 @@ pub(crate) fn name(mysql: i32) -> String {
     format!("type {name}")
 }
 
-// MySQL's numbers.
+// MySQL type codes.
 const TINY: i32 = 1;
 const SHORT: i32 = 2;
 const LONG: i32 = 3;
@@ -92,6 +94,6 @@ const INT24: i32 = 9;
 const YEAR: i32 = 13;
 const VARCHAR: i32 = 15;
 const BIT: i32 = 16;
-/// The first of four sizes of BLOB and TEXT; VARBINARY and CHAR follow them.
+/// The first of the four BLOB/TEXT type codes. The codes for VARBINARY and CHAR follow them.
 const TINY_BLOB: i32 = 249;
 const STRING: i32 = 254;

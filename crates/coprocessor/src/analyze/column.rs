@@ -1,4 +1,4 @@
-//! What is known of a column whose values come in any order.
+//! Statistics for a column whose values arrive unsorted.
 
 use fastrand::Rng;
 use proto::tipb;
@@ -6,16 +6,16 @@ use types::Bytes;
 
 use super::sketch::{CountSketch, DistinctSketch};
 
-/// Longer values have no place in a sample: TinySQL and TiDB drop them on arrival, since a bound of a histogram may be
-/// no longer.
+/// The maximum size of a sampled value. TinySQL and TiDB discard longer samples, because a
+/// histogram bound cannot exceed this size.
 const SAMPLED_BYTES_MAX: usize = 32_767;
 
-/// Counts, sketches and a sample.
+/// Collects the counts, sketches and sample of one column.
 #[derive(Debug)]
 pub(super) struct Column {
     nulls: i64,
     values: i64,
-    /// Bytes of all values, without the flags of their datums.
+    /// The total size of all non-NULL values in bytes, excluding their datum flags.
     bytes: i64,
     distinct: DistinctSketch,
     counts: Option<CountSketch>,
@@ -28,9 +28,9 @@ impl Column {
         Column { nulls: 0, values: 0, bytes: 0, distinct, counts, sample }
     }
 
-    /// Adds the cell of a row: an encoded datum.
+    /// Adds one cell, given as an encoded datum.
     pub(super) fn insert(&mut self, value: &[u8], rng: &mut Rng) {
-        // NULL is a flag and nothing else, and the only datum of one byte.
+        // NULL is encoded as a bare flag, and is the only one-byte datum.
         if value.len() <= 1 {
             self.nulls += 1;
             return;
@@ -61,12 +61,13 @@ impl Column {
     }
 }
 
-/// As many values as are wanted, each of those that were offered with the same probability.
+/// A reservoir sample, in which every offered value has the same probability of being chosen.
 #[derive(Debug)]
 struct Sample {
     most: usize,
     offered: u64,
-    /// Each with its number among those that were offered. Empty where one was too long.
+    /// The sampled values with their sequence numbers. An oversized value is stored as an empty
+    /// placeholder.
     chosen: Vec<(u64, Vec<u8>)>,
     bytes: usize,
 }
@@ -95,7 +96,8 @@ impl Sample {
         self.bytes + self.chosen.capacity() * size_of::<(u64, Vec<u8>)>()
     }
 
-    /// In the order in which they were offered: from it TinySQL learns how columns go together.
+    /// Returns the sampled values in scan order. TinySQL relies on this order to compute column
+    /// correlation.
     fn finish(mut self) -> Vec<Bytes> {
         self.chosen.sort_unstable_by_key(|(number, _)| *number);
         let values = self.chosen.into_iter().map(|(_, value)| Bytes::from(value));

@@ -1,14 +1,14 @@
-//! A histogram of values that come in their order.
+//! Builds a histogram from sorted values.
 
 use proto::tipb;
 
-/// Values in buckets, each of which has about as many. A value is in one bucket only, however often it occurs.
+/// An equi-depth histogram. All occurrences of a value fall into the same bucket.
 #[derive(Debug)]
 pub(super) struct Histogram {
-    /// How many buckets there may be.
+    /// The maximum number of buckets.
     most: usize,
-    /// How many values a bucket takes before the next one is begun. Doubles whenever all buckets are full and each two
-    /// are made one.
+    /// The number of values per bucket. When all buckets are full, adjacent pairs are merged and
+    /// the depth doubles.
     depth: i64,
     distinct: i64,
     buckets: Vec<Bucket>,
@@ -16,21 +16,21 @@ pub(super) struct Histogram {
 
 #[derive(Debug)]
 struct Bucket {
-    /// Values in this bucket and all before it.
+    /// The cumulative number of values in this bucket and all earlier ones.
     count: i64,
     lower: Vec<u8>,
     upper: Vec<u8>,
-    /// How often the upper bound occurs.
+    /// The number of occurrences of the upper bound.
     repeats: i64,
 }
 
 impl Histogram {
-    /// At least one bucket has to be allowed.
+    /// Creates an empty histogram. `max_buckets` must be at least 1.
     pub(super) fn new(most: usize) -> Histogram {
         Histogram { most, depth: 1, distinct: 0, buckets: Vec::new() }
     }
 
-    /// Adds a value that is not smaller than those before it.
+    /// Adds a value. Values must be inserted in ascending order.
     pub(super) fn insert(&mut self, value: &[u8]) {
         if let Some(last) = self.buckets.last_mut().filter(|last| last.upper == value) {
             last.count += 1;
@@ -54,7 +54,7 @@ impl Histogram {
         }
     }
 
-    /// Whether the last bucket takes another value.
+    /// Returns whether the last bucket can take another value.
     fn has_room(&self) -> bool {
         match &self.buckets[..] {
             [.., before, last] => last.count - before.count < self.depth,
@@ -63,7 +63,7 @@ impl Histogram {
         }
     }
 
-    /// Makes one bucket of each two.
+    /// Merges adjacent pairs of buckets and doubles the depth.
     fn halve(&mut self) {
         let mut buckets = std::mem::take(&mut self.buckets).into_iter();
         while let Some(first) = buckets.next() {

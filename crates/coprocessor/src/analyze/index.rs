@@ -1,4 +1,4 @@
-//! Statistics of an index, from its keys.
+//! Index statistics, computed from index keys alone.
 
 use prost::Message;
 use proto::tipb;
@@ -11,11 +11,11 @@ use crate::{
     plan::wire::Fields,
 };
 
-/// What is known of an index so far.
+/// Collects the histogram and count-min sketch of an index.
 pub(super) struct IndexStatistics {
     table: i64,
     index: i64,
-    /// How many columns the index has. The handle may follow them.
+    /// The number of indexed columns. In a key, the handle may follow them.
     columns: usize,
     histogram: Histogram,
     counts: Option<CountSketch>,
@@ -23,22 +23,22 @@ pub(super) struct IndexStatistics {
 }
 
 impl IndexStatistics {
-    /// Reads a `tipb::AnalyzeIndexReq`. Entries begin as `start` does.
+    /// Parses a `tipb::AnalyzeIndexReq`. The table and index ids are taken from the key `start`.
     pub(super) fn new(
         request: &[u8],
         start: &[u8],
         cx: &mut Context<'_>,
     ) -> Result<IndexStatistics> {
         let (table, index) = key::index_of(start)
-            .map_err(|_| Error::Invalid("the first range does not begin in an index".into()))?;
+            .map_err(|_| Error::Invalid("start key of the first range is not an index key".into()))?;
         let (mut buckets, mut columns, mut depth, mut width) = (1, 1, 0, 0);
         let mut fields = Fields::of(request);
         while let Some((tag, field)) = fields.next()? {
             match tag {
-                1 => buckets = size(field, 1, "the number of buckets")?,
-                2 => columns = size(field, 1, "the number of columns")?,
-                3 => depth = size(field, 0, "the depth of a sketch")?,
-                4 => width = size(field, 0, "the width of a sketch")?,
+                1 => buckets = size(field, 1, "bucket_size")?,
+                2 => columns = size(field, 1, "num_columns")?,
+                3 => depth = size(field, 0, "cmsketch_depth")?,
+                4 => width = size(field, 0, "cmsketch_width")?,
                 _ => {}
             }
         }

@@ -1,18 +1,19 @@
-//! Statistics of indexes and of columns, by which a SQL layer chooses its plans.
+//! ANALYZE requests: index and column statistics for the SQL optimiser.
 //!
-//! | about | answer |
+//! | Target | Response |
 //! |---|---|
-//! | an index | a histogram of its values, and how often each occurs |
-//! | columns | how many values differ, how often each occurs, and a sample; of the handle, a histogram |
+//! | index | a histogram and a count-min sketch |
+//! | columns | an FM sketch, a count-min sketch and a sample per column, and a histogram of the handle |
 //!
-//! An answer is about one region. Whoever asked adds up those of all regions, so every store has to count alike:
-//! buckets, hashes and their order are those of the course's store, byte for byte. In three places that store does what
-//! TinySQL can't use, and this one what it looks for:
+//! A response covers one region. The client merges the responses of all regions, so every store
+//! must compute them the same way. Buckets, hashes and their order match the TinyKV course's store
+//! byte for byte. There are three exceptions, where this module does what TinySQL expects and the
+//! course's store does not:
 //!
-//! - NULLs of a column are counted apart. They are neither values nor sampled.
-//! - Of an index over several columns, not only whole entries are counted, but also what each begins with: TinySQL
-//!   asks how often `a = 1` holds in an index over `(a, b)`.
-//! - Any number of ranges is looked at, one after the other.
+//! - NULLs in a column are counted separately. They are not counted as values and are not sampled.
+//! - For a multi-column index, the count-min sketch counts every column prefix as well as the full
+//!   entry. TinySQL uses this to estimate `a = 1` from an index on `(a, b)`.
+//! - A request may contain any number of ranges, which are scanned in order.
 
 mod column;
 mod histogram;
@@ -35,13 +36,15 @@ use index::IndexStatistics;
 use sketch::CountSketch;
 use table::TableStatistics;
 
-/// Computes an encoded `tipb::AnalyzeReq` over the entries or records in `ranges`, and gives an encoded
+/// Executes an encoded `tipb::AnalyzeReq` over `ranges`. Returns an encoded
 /// `tipb::AnalyzeIndexResp` or `tipb::AnalyzeColumnsResp`.
 ///
-/// The ranges ascend, and hold records of one table or entries of one index.
+/// The ranges must be in ascending order and cover the records of one table or the entries of one
+/// index.
 ///
-/// A core has no randomness of its own. Which rows are sampled follows from the request and from where its ranges
-/// begin: asked again, the same region gives the same answer, and other regions draw otherwise.
+/// Sampling is deterministic, because a core has no source of randomness. The seed is derived from
+/// the request and the start key of the first range. Repeating a request on a region gives the same
+/// response, while different regions use different seeds.
 ///
 /// # Errors
 /// See [`Error`].
@@ -53,7 +56,7 @@ pub fn analyze(
 ) -> Result<Vec<u8>> {
     let start = match ranges {
         [first, ..] if !ranges.iter().any(KeyRange::is_empty) => &first.start,
-        _ => return Err(Error::Invalid("a range has no keys, or there is no range".into())),
+        _ => return Err(Error::Invalid("key ranges are missing, or one of them is empty".into())),
     };
     let (mut tp, mut index, mut columns) = (0, None, None);
     let mut fields = Fields::of(&request);
@@ -78,27 +81,28 @@ pub fn analyze(
             scan(statistics, ranges, source, &mut cx)
         }
         (Ok(AnalyzeType::TypeIndex | AnalyzeType::TypeColumn), ..) => {
-            Err(Error::Invalid("the request does not say what to look at".into()))
+            Err(Error::Invalid("analyze request is missing the idx_req or col_req for its type".into()))
         }
         (Ok(other), ..) => Err(Error::Unsupported(format!("analyze type {}", other.as_str_name()))),
         (Err(_), ..) => Err(Error::Unsupported(format!("analyze type {tp}"))),
     }
 }
 
-/// What is found out from pairs that come in the order of their keys.
+/// A statistics collector that consumes key-value pairs in key order.
 trait Statistics {
-    /// Whether values are looked at.
+    /// Whether the collector needs values as well as keys.
     const READS_VALUES: bool;
 
     fn insert(&mut self, key: &[u8], value: &[u8], cx: &mut Context<'_>) -> Result<()>;
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     fn memory(&self) -> usize;
 
-    /// What a row costs beside its bytes, in counters that change.
+    /// Returns the approximate number of counters updated per row. Used to estimate the CPU cost of
+    /// a row.
     fn counters(&self) -> usize;
 
-    /// The encoded answer.
+    /// Returns the encoded response.
     fn finish(self) -> Vec<u8>;
 }
 
@@ -108,9 +112,10 @@ fn scan<S: Statistics>(
     source: &mut dyn Source,
     cx: &mut Context<'_>,
 ) -> Result<Vec<u8>> {
-    /// Work until the allowance is asked again: bytes and counters.
+    /// The amount of work between budget checks, measured in bytes read plus counters updated.
     const BATCH: usize = 1 << 20;
-    /// What a pair or a range costs at least, so that a batch has no more than 1,024.
+    /// The minimum work charged per pair or range, so that the budget is checked at least every
+    /// 1,024 of them.
     const STEP: usize = 1 << 10;
 
     let mut work = 0_usize;
@@ -139,23 +144,24 @@ fn corrupt(key: &[u8]) -> impl Fn(DecodeError) -> Error {
     move |error| Error::Corrupt { key: key.to_vec(), why: error.to_string() }
 }
 
-/// A size in a request, which has to be at least `least`.
+/// Parses the size field called `name`, which must be at least `min`.
 fn size(field: Field<'_>, least: usize, what: &str) -> Result<usize> {
     let size = field.number()? as i64;
     let valid = usize::try_from(size).ok().filter(|size| least <= *size);
-    valid.ok_or_else(|| Error::Invalid(format!("{what} can't be {size}")))
+    valid.ok_or_else(|| Error::Invalid(format!("{what} must be at least {least}, got {size}")))
 }
 
-/// The sketch that a request describes, if it wants one.
+/// Allocates a count-min sketch. Returns `None` if either dimension is zero, which means that no
+/// sketch was requested.
 fn count_sketch(depth: usize, width: usize, cx: &mut Context<'_>) -> Result<Option<CountSketch>> {
     if depth == 0 || width == 0 {
         return Ok(None);
     }
     let bytes = depth.saturating_mul(width).saturating_mul(size_of::<u32>());
     if isize::MAX as usize <= bytes {
-        return Err(Error::Invalid("a sketch is larger than all memory".into()));
+        return Err(Error::Invalid("count-min sketch size exceeds the address space".into()));
     }
-    // Before it is taken: a request is small, however large its sketch.
+    // Check the budget before allocating, since a small request can specify a huge sketch.
     cx.grow(bytes)?;
     Ok(Some(CountSketch::new(depth, width)))
 }

@@ -1,9 +1,10 @@
-//! MurmurHash3 for 64-bit machines, 128 bits wide, without a seed. Whoever reads a sketch computes the same hashes.
+//! MurmurHash3 (x64, 128-bit) with a zero seed. The SQL layer computes the same hashes when it
+//! queries a sketch.
 
 const C1: u64 = 0x87c3_7b91_1142_53d5;
 const C2: u64 = 0x4cf5_ad43_2745_937f;
 
-/// Both halves of the hash of `bytes`.
+/// Returns the two 64-bit halves of the hash of `bytes`.
 pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
     let (mut h1, mut h2) = (0, 0);
     let (blocks, rest) = bytes.as_chunks::<16>();
@@ -12,7 +13,7 @@ pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
         h1 = (h1 ^ k1).rotate_left(27).wrapping_add(h2).wrapping_mul(5).wrapping_add(0x52dc_e729);
         h2 = (h2 ^ k2).rotate_left(31).wrapping_add(h1).wrapping_mul(5).wrapping_add(0x3849_5ab5);
     }
-    // Zeros that fill up the last block change nothing: they mix to zero.
+    // Zero-padding the tail block does not affect the hash, because zeros mix to zero.
     let mut last = [0; 16];
     last[..rest.len()].copy_from_slice(rest);
     let (k1, k2) = mixed(&last);
@@ -61,7 +62,7 @@ mod tests {
             (33, 0x08b8_8a88_c309_9ba9, 0x15c0_6fbd_b5df_8af9),
             (40, 0xbf77_aa22_e65e_7cfc, 0x15f2_951b_4c05_748b),
         ] {
-            assert_eq!(hash(&bytes[..len]), (high, low), "of {len} bytes");
+            assert_eq!(hash(&bytes[..len]), (high, low), "input length {len}");
         }
     }
 }

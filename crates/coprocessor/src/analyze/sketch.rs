@@ -1,4 +1,5 @@
-//! Sketches: what is known of many values in little memory. Those of several regions can be added up, by whoever asked.
+//! Sketches that summarise many values in bounded memory. The client merges the sketches of
+//! different regions.
 
 use proto::tipb;
 use rustc_hash::FxHashSet;
@@ -6,7 +7,8 @@ use rustc_hash::FxHashSet;
 use super::murmur;
 use crate::codec::datum;
 
-/// How many values differ (Flajolet and Martin): keeps the hashes that end with so many zero bits that few enough do.
+/// A Flajolet-Martin (FM) sketch, which estimates the number of distinct values. It keeps only
+/// hashes whose masked low bits are zero, and widens the mask whenever the set grows too large.
 #[derive(Debug)]
 pub(super) struct DistinctSketch {
     most: usize,
@@ -16,13 +18,13 @@ pub(super) struct DistinctSketch {
 }
 
 impl DistinctSketch {
-    /// Keeps at most about `most` hashes.
+    /// Creates a sketch that keeps roughly `max_size` hashes at most.
     pub(super) fn new(most: usize) -> DistinctSketch {
         DistinctSketch { most, mask: 0, hashes: FxHashSet::default(), buffer: Vec::new() }
     }
 
-    /// Adds a value: an encoded datum. The reference takes it for a byte string and encodes it once more before it
-    /// hashes.
+    /// Adds an encoded datum. To match the reference implementation, the datum is encoded again as
+    /// a byte string before hashing.
     pub(super) fn insert(&mut self, value: &[u8]) {
         self.buffer.clear();
         datum::write_bytes(&mut self.buffer, value);
@@ -48,7 +50,8 @@ impl DistinctSketch {
     }
 }
 
-/// How often a value occurs (count-min): each row of counters counts it at another place, together with others.
+/// A count-min sketch, which estimates the frequency of a value. Each row hashes the value to one
+/// counter, which other values may share.
 #[derive(Debug)]
 pub(super) struct CountSketch {
     width: usize,
@@ -56,7 +59,7 @@ pub(super) struct CountSketch {
 }
 
 impl CountSketch {
-    /// `depth` rows of `width` counters; neither may be zero.
+    /// Creates a sketch with `depth` rows of `width` counters. Both must be non-zero.
     pub(super) fn new(depth: usize, width: usize) -> CountSketch {
         CountSketch { width, counters: vec![0; depth * width] }
     }

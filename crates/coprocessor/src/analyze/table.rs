@@ -1,4 +1,4 @@
-//! Statistics of the columns of a table, from its records.
+//! Column statistics, computed from table records.
 
 use fastrand::Rng;
 use prost::Message;
@@ -13,15 +13,15 @@ use crate::{
     rows::{self, RowSource, Schema},
 };
 
-/// What is known of the columns of a table so far.
+/// Collects statistics for the requested columns of a table.
 pub(super) struct TableStatistics {
     table: i64,
     schema: Schema,
-    /// Places of all columns.
+    /// The offsets of all columns in the schema.
     offsets: Vec<usize>,
-    /// About the first column, if that is the handle.
+    /// The histogram of the first column, if that column is the handle.
     handles: Option<Histogram>,
-    /// About the others.
+    /// The collectors for the remaining columns.
     columns: Vec<Column>,
     depth: usize,
     rng: Rng,
@@ -31,7 +31,7 @@ pub(super) struct TableStatistics {
 }
 
 impl TableStatistics {
-    /// Reads a `tipb::AnalyzeColumnsReq`. Records begin as `start` does.
+    /// Parses a `tipb::AnalyzeColumnsReq`. The table id is taken from the key `start`.
     pub(super) fn new(
         request: &[u8],
         start: &[u8],
@@ -39,21 +39,21 @@ impl TableStatistics {
         cx: &mut Context<'_>,
     ) -> Result<TableStatistics> {
         let table = key::table_of(start)
-            .map_err(|_| Error::Invalid("the first range does not begin in a table".into()))?;
+            .map_err(|_| Error::Invalid("start key of the first range is not a record key".into()))?;
         let (mut buckets, mut samples, mut hashes, mut depth, mut width) = (1, 0, 0, 0, 0);
         let mut infos = Vec::new();
         let mut fields = Fields::of(request);
         while let Some((tag, field)) = fields.next()? {
             match tag {
-                1 => buckets = size(field, 1, "the number of buckets")?,
-                2 => samples = size(field, 0, "the size of a sample")?,
-                3 => hashes = size(field, 0, "the size of a sketch")?,
+                1 => buckets = size(field, 1, "bucket_size")?,
+                2 => samples = size(field, 0, "sample_size")?,
+                3 => hashes = size(field, 0, "sketch_size")?,
                 4 => {
                     infos.push(plan::column(field.bytes()?)?);
                     cx.grow(size_of_val(&infos[0]) + size_of::<Column>())?;
                 }
-                5 => depth = size(field, 0, "the depth of a sketch")?,
-                6 => width = size(field, 0, "the width of a sketch")?,
+                5 => depth = size(field, 0, "cmsketch_depth")?,
+                6 => width = size(field, 0, "cmsketch_width")?,
                 _ => {}
             }
         }
@@ -104,7 +104,8 @@ impl Statistics for TableStatistics {
     }
 
     fn counters(&self) -> usize {
-        /// What else is kept of a column.
+        /// The estimated per-column cost of everything but the count-min sketch, in counter
+        /// updates.
         const OTHERS: usize = 10;
         self.columns.len().saturating_mul(self.depth.saturating_add(OTHERS))
     }

@@ -1,17 +1,18 @@
-//! One value, behind a byte that says how it is encoded.
+//! Datum encoding: a flag byte followed by one value.
 //!
-//! | flag | what follows | where |
+//! | Flag | Payload | Used in |
 //! |---|---|---|
-//! | 0 | nothing: NULL | everywhere |
-//! | 1 | a byte string in groups of eight ([`types::key`]) | keys |
-//! | 2 | a length as for 8, then a byte string | values, answers |
-//! | 3 | a signed integer: eight bytes, big-endian, the sign bit turned | keys |
-//! | 4 | an unsigned integer: eight bytes, big-endian | keys |
-//! | 5 | a floating point number: eight bytes whose order is that of the numbers | everywhere |
-//! | 8 | a signed integer in zigzag form, seven bits a byte | values, answers |
-//! | 9 | an unsigned integer, seven bits a byte | values, answers |
+//! | 0 | none (NULL) | everywhere |
+//! | 1 | memcomparable byte string ([`types::key`]) | keys |
+//! | 2 | zigzag varint length, then the bytes | values, responses |
+//! | 3 | signed integer: 8 bytes, big-endian, sign bit flipped | keys |
+//! | 4 | unsigned integer: 8 bytes, big-endian | keys |
+//! | 5 | float: 8 bytes, memcomparable | everywhere |
+//! | 8 | signed integer: zigzag varint | values, responses |
+//! | 9 | unsigned integer: varint | values, responses |
 //!
-//! The bytes of the forms for keys compare as their values do. TiDB has more flags, for types that TinySQL lacks.
+//! The key encodings are memcomparable, meaning that encoded bytes sort in the same order as the
+//! values. TiDB defines more flags, for types that TinySQL does not have.
 
 use std::borrow::Cow;
 
@@ -26,30 +27,32 @@ const REAL: u8 = 5;
 const INT: u8 = 8;
 const UINT: u8 = 9;
 
-/// A byte string in groups of eight that fits into one: it lies in one piece, and needs no copy.
+/// The encoded length of a memcomparable byte string with a single 8-byte group. Such a string is
+/// contiguous and can be decoded without copying.
 const ONE_GROUP: usize = types::key::encoded_len(0);
-/// Seven bits a byte make ten bytes of 64 bits.
+/// The maximum length of a 64-bit varint, at 7 bits per byte.
 const LONGEST_VARINT: usize = 10;
 
 const SIGN: u64 = 1 << 63;
 
-/// A value of a column.
+/// A single SQL value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Datum<'a> {
-    /// NULL.
+    /// SQL NULL.
     Null,
     /// A signed integer.
     Int(i64),
     /// An unsigned integer.
     Uint(u64),
-    /// A floating point number.
+    /// A double-precision float.
     Real(f64),
-    /// A byte string, text included.
+    /// A binary or text string.
     Bytes(Cow<'a, [u8]>),
 }
 
 impl<'a> Datum<'a> {
-    /// Takes one datum from the front of `input`, in any of the encodings above. After an error, `input` is as before.
+    /// Decodes one datum in any supported encoding and advances `input` past it. On error, `input`
+    /// is unchanged.
     #[inline(always)]
     pub fn read(input: &mut &'a [u8]) -> Result<Datum<'a>, DecodeError> {
         let (&flag, mut rest) = input.split_first().ok_or(DecodeError::Truncated)?;
@@ -68,7 +71,7 @@ impl<'a> Datum<'a> {
         Ok(datum)
     }
 
-    /// Appends the datum as it lies in values and in answers.
+    /// Appends the datum in the compact encoding used in values and responses.
     pub fn write_value(&self, out: &mut Vec<u8>) {
         match self {
             Datum::Null => write_null(out),
@@ -79,7 +82,7 @@ impl<'a> Datum<'a> {
         }
     }
 
-    /// Appends the datum as it lies in keys, where bytes are ordered as values are.
+    /// Appends the datum in the memcomparable encoding used in keys.
     pub fn write_key(&self, out: &mut Vec<u8>) {
         match self {
             Datum::Int(value) => write_fixed(out, ORDERED_INT, ordered_int(*value)),
@@ -93,39 +96,39 @@ impl<'a> Datum<'a> {
     }
 }
 
-/// Appends NULL.
+/// Appends a NULL datum.
 #[inline]
 pub fn write_null(out: &mut Vec<u8>) {
     out.push(NULL);
 }
 
-/// Appends a signed integer as it lies in values.
+/// Appends a signed integer datum in the value encoding.
 #[inline]
 pub fn write_int(out: &mut Vec<u8>, value: i64) {
     write_varint(out, INT, zigzag(value));
 }
 
-/// Appends an unsigned integer as it lies in values.
+/// Appends an unsigned integer datum in the value encoding.
 #[inline]
 pub fn write_uint(out: &mut Vec<u8>, value: u64) {
     write_varint(out, UINT, value);
 }
 
-/// Appends a floating point number.
+/// Appends a float datum.
 #[inline]
 pub fn write_real(out: &mut Vec<u8>, value: f64) {
     write_fixed(out, REAL, ordered_real(value));
 }
 
-/// Appends a byte string as it lies in values.
+/// Appends a byte string datum in the value encoding.
 #[inline]
 pub fn write_bytes(out: &mut Vec<u8>, value: &[u8]) {
     write_varint(out, BYTES, zigzag(value.len() as i64));
     out.extend_from_slice(value);
 }
 
-/// Takes the encoded bytes of one datum, flag included, from the front of `input`. After an error, `input` is as
-/// before.
+/// Returns the encoded bytes of the next datum, including its flag, and advances `input` past it.
+/// On error, `input` is unchanged.
 #[inline]
 pub fn take_encoded<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let all = *input;
@@ -143,30 +146,31 @@ pub fn take_encoded<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
 }
 
 const UNKNOWN_FLAG: DecodeError =
-    DecodeError::Invalid("datum: its flag is none of 0, 1, 2, 3, 4, 5, 8 and 9");
+    DecodeError::Invalid("datum: unknown flag, expected 0 to 5, 8 or 9");
 
-/// Numbers whose order as unsigned integers is that of the signed ones.
+/// Maps a signed integer to an unsigned one, preserving order.
 pub(super) fn ordered_int(value: i64) -> u64 {
     value as u64 ^ SIGN
 }
 
-/// The counterpart of [`ordered_int`].
+/// Inverts [`ordered_int`].
 pub(super) fn int_of_ordered(ordered: u64) -> i64 {
     (ordered ^ SIGN) as i64
 }
 
-/// Numbers whose order as unsigned integers is that of the floating point ones. Zero has one form, whatever its sign.
+/// Maps a float to an unsigned integer, preserving order. Positive and negative zero map to the
+/// same integer.
 pub(super) fn ordered_real(value: f64) -> u64 {
     let bits = value.to_bits();
     if bits < SIGN || value == 0.0 { bits | SIGN } else { !bits }
 }
 
-/// The counterpart of [`ordered_real`].
+/// Inverts [`ordered_real`].
 pub(super) fn real_of_ordered(ordered: u64) -> f64 {
     f64::from_bits(if SIGN <= ordered { ordered ^ SIGN } else { !ordered })
 }
 
-/// Small numbers of either sign become small ones without.
+/// Applies zigzag encoding, which maps integers of small magnitude to small unsigned integers.
 fn zigzag(value: i64) -> u64 {
     (value << 1 ^ value >> 63) as u64
 }
@@ -232,7 +236,7 @@ fn take_long_varint(input: &mut &[u8]) -> Result<u64, DecodeError> {
     Err(if input.len() < LONGEST_VARINT {
         DecodeError::Truncated
     } else {
-        DecodeError::Invalid("number: it has more than 64 bits")
+        DecodeError::Invalid("varint: overflows 64 bits")
     })
 }
 
@@ -240,7 +244,7 @@ fn take_long_varint(input: &mut &[u8]) -> Result<u64, DecodeError> {
 fn take_bytes<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let mut rest = *input;
     let len = unzigzag(take_varint(&mut rest)?);
-    let len = usize::try_from(len).map_err(|_| DecodeError::Invalid("length: it is negative"))?;
+    let len = usize::try_from(len).map_err(|_| DecodeError::Invalid("byte string: negative length"))?;
     let (bytes, rest) = rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
     *input = rest;
     Ok(bytes)
@@ -254,7 +258,8 @@ fn take_grouped<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     Ok(grouped)
 }
 
-/// What groups hold. The marker of the last one says how much of it only fills it up.
+/// Decodes a memcomparable byte string. The marker of the last group gives the number of padding
+/// bytes.
 fn ungrouped(groups: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
     match groups {
         [group @ .., marker] if groups.len() == ONE_GROUP => {
@@ -264,4 +269,4 @@ fn ungrouped(groups: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
     }
 }
 
-const NOT_GROUPED: DecodeError = DecodeError::Invalid("byte string in groups of eight");
+const NOT_GROUPED: DecodeError = DecodeError::Invalid("memcomparable byte string");

@@ -1,4 +1,4 @@
-//! Keys of records and of entries of indexes.
+//! Encoding of record keys and index keys.
 
 use super::{
     DecodeError,
@@ -9,16 +9,16 @@ const TABLE: u8 = b't';
 const RECORD: [u8; 2] = *b"_r";
 const INDEX: [u8; 2] = *b"_i";
 
-/// `t`, the table, what is meant of it, and the handle or the index.
+/// The length of `t`, the table id, the `_r` or `_i` separator, and the handle or index id.
 const PREFIX_LEN: usize = 1 + 8 + 2 + 8;
 
-/// The key under which a table has the row with this handle.
+/// Returns the record key of the row with the given handle.
 pub fn record_key(table: i64, handle: i64) -> Vec<u8> {
     prefix(table, RECORD, handle).to_vec()
 }
 
-/// The key of an entry of an index. Entries of which several may have the same values end with their handle: those of
-/// an index that is not unique, and those with a NULL.
+/// Returns the key of an index entry. Pass `handle` if the values alone may not be unique, that is,
+/// if the index is non-unique or a value is NULL.
 pub fn index_key(table: i64, index: i64, values: &[Datum<'_>], handle: Option<i64>) -> Vec<u8> {
     let mut key = prefix(table, INDEX, index).to_vec();
     for value in values {
@@ -30,41 +30,44 @@ pub fn index_key(table: i64, index: i64, values: &[Datum<'_>], handle: Option<i6
     key
 }
 
-/// The handle of a record key of `table`.
+/// Decodes the handle from a record key. Fails if `key` is not a record key of `table`.
 #[inline]
 pub fn record_handle(table: i64, key: &[u8]) -> Result<i64, DecodeError> {
     match key.split_last_chunk() {
         Some((before, handle)) if key.len() == PREFIX_LEN && before == start(table, RECORD) => {
             Ok(int_of_ordered(u64::from_be_bytes(*handle)))
         }
-        _ => Err(DecodeError::Invalid("key of a record of the table")),
+        _ => Err(DecodeError::Invalid("record key for this table")),
     }
 }
 
-/// The encoded datums behind the prefix of a key of an index.
+/// Returns the encoded datums that follow the prefix of an index key. Fails if `key` does not
+/// belong to the given index.
 #[inline]
 pub fn index_values(table: i64, index: i64, key: &[u8]) -> Result<&[u8], DecodeError> {
     key.strip_prefix(&prefix(table, INDEX, index))
-        .ok_or(DecodeError::Invalid("key of an entry of the index"))
+        .ok_or(DecodeError::Invalid("index key for this index"))
 }
 
-/// The table whose records begin as `key` does, such as the start of a range of them.
+/// Decodes the table id from a record key or its prefix, such as the start key of a range.
 pub fn table_of(key: &[u8]) -> Result<i64, DecodeError> {
-    let not_records = DecodeError::Invalid("begin of a key of a record");
+    let not_records = DecodeError::Invalid("record key prefix");
     let (start, _) = key.split_first_chunk().ok_or(not_records)?;
     split(start, RECORD).ok_or(not_records)
 }
 
-/// The table and the index whose entries begin as `key` does, such as the start of a range of them.
+/// Decodes the table and index ids from an index key or its prefix, such as the start key of a
+/// range.
 pub fn index_of(key: &[u8]) -> Result<(i64, i64), DecodeError> {
-    let not_entries = DecodeError::Invalid("begin of a key of an entry of an index");
+    let not_entries = DecodeError::Invalid("index key prefix");
     let (start, rest) = key.split_first_chunk().ok_or(not_entries)?;
     let table = split(start, INDEX).ok_or(not_entries)?;
     let (index, _) = rest.split_first_chunk().ok_or(not_entries)?;
     Ok((table, int_of_ordered(u64::from_be_bytes(*index))))
 }
 
-/// The handle in the value of an entry of a unique index; `None` if the entry has it in its key.
+/// Decodes the handle from the value of a unique index entry. Returns `None` if the value holds no
+/// handle, as for entries that store it in the key.
 #[inline]
 pub fn index_value_handle(value: &[u8]) -> Option<i64> {
     value.try_into().ok().map(i64::from_be_bytes)
@@ -84,7 +87,8 @@ fn prefix(table: i64, what: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
     prefix
 }
 
-/// The table in the start of a key, if it is one of `what`.
+/// Returns the table id from a key prefix, or `None` if the prefix is malformed or has a different
+/// separator.
 fn split(key: &[u8; PREFIX_LEN - 8], what: [u8; 2]) -> Option<i64> {
     let (_, table) = key.split_first()?;
     let table = int_of_ordered(u64::from_be_bytes(*table.first_chunk()?));

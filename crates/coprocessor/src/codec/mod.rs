@@ -1,19 +1,20 @@
-//! How tables and indexes lie in keys and values, byte for byte as TiDB and TinySQL write them.
+//! The key-value encoding of tables and indexes, byte-compatible with TiDB and TinySQL.
 //!
-//! | in the store | what it is |
+//! | Key → value | Meaning |
 //! |---|---|
-//! | `t` table `_r` handle → row | a record ([`key::record_key`], [`row`]) |
-//! | `t` table `_i` index datums \[handle\] → `0` | an entry of an index ([`key::index_key`]) |
-//! | `t` table `_i` index datums → handle | an entry of a unique index none of whose values is NULL |
+//! | `t` table `_r` handle → row | a table record ([`key::record_key`], [`row`]) |
+//! | `t` table `_i` index datums \[handle\] → `0` | an index entry ([`key::index_key`]) |
+//! | `t` table `_i` index datums → handle | a unique index entry without NULL values |
 //!
-//! A [`Datum`](datum::Datum) is one value behind a byte that says how it is encoded. Answers consist of datums too.
+//! A [`Datum`](datum::Datum) is a single value prefixed by a flag byte that identifies its
+//! encoding. Response rows are also sequences of datums.
 //!
-//! Nothing here trusts what it reads: any bytes give a value or an error, and no length in them is believed before the
-//! bytes that it promises are there.
+//! The decoders treat their input as untrusted. Any input yields a value or an error, and every
+//! length is checked against the remaining input before use.
 
 pub mod datum;
 pub mod key;
 pub mod row;
 
-/// Why bytes are not what they should be.
+/// The error returned for malformed keys, datums and rows.
 pub type DecodeError = types::codec::DecodeError;

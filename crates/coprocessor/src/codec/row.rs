@@ -1,14 +1,19 @@
-//! The value of a record: the cells of a row, without that of the handle, which lies in the key.
+//! TiDB's row format v2, used for record values. A row holds all columns except the handle, which
+//! is stored in the key.
 //!
 //! ```text
-//! 128 | flags u8 | values u16 | NULLs u16 | ids of values, ids of NULLs | where each value ends | values
+//! 128 | flags u8 | non-NULL count u16 | NULL count u16 | non-NULL ids, NULL ids | end offsets | values
 //! ```
 //!
-//! Numbers are little-endian, and both lists of ids ascend. Ids have one byte and ends two; if a bit of the flags says
-//! so, both have four. A value has no flag: integers take one, two, four or eight bytes, floating point numbers eight
-//! as in a [`Datum`], byte strings are as they are. A column that is younger than the row is in neither list.
+//! Integers are little-endian, and both id lists are sorted. Ids take 1 byte and end offsets 2
+//! bytes. If the large flag is set, both take 4 bytes.
 //!
-//! Early versions of TiDB wrote pairs of datums, id and value. These are read, and nobody writes them.
+//! Values have no datum flag. Integers take 1, 2, 4 or 8 bytes, floats take 8 bytes as in a
+//! [`Datum`], and byte strings are stored verbatim. A column added after the row was written
+//! appears in neither id list.
+//!
+//! Early TiDB versions wrote row format v1, a sequence of (column id, value) datum pairs. This
+//! module reads v1 but does not write it.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +22,26 @@ use super::{
     datum::{Datum, ordered_real, real_of_ordered},
 };
 
-/// The first byte of the format; a row of pairs begins with the flag of a datum.
+/// The first byte of a v2 row. A v1 row starts with a datum flag instead.
 const VERSION: u8 = 128;
-/// The flag of ids and ends that have four bytes.
+/// The row flag that selects 4-byte ids and end offsets.
 const LARGE: u8 = 1;
 
-/// What a row has in a column.
+/// The content of one column in a row.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Cell<'a> {
-    /// Nothing: the column is younger than the row, and has its default value.
+    /// The column was added after the row was written, so its default value applies.
     Missing,
-    /// NULL.
+    /// SQL NULL.
     Null,
-    /// Bytes that are read by the type of the column: with [`int`], [`uint`] or [`real`], or as they are.
+    /// A v2 value. Depending on the column type, decode it with [`int`], [`uint`] or [`real`], or
+    /// use it as a byte string.
     Raw(&'a [u8]),
-    /// A value that says itself what it is: the row is one of pairs.
+    /// A self-describing value from a v1 row.
     Datum(Datum<'a>),
 }
 
-/// A row, of which only the cells that are asked for are looked at. Nothing is copied.
+/// A zero-copy view of an encoded row. Cells are decoded on demand.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'a>(Form<'a>);
 
@@ -46,30 +52,33 @@ enum Form<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// The row in the value of a record.
+    /// Parses the header of a record value.
     #[inline]
     pub fn parse(value: &'a [u8]) -> Result<Row<'a>, DecodeError> {
         match value {
             [VERSION, rest @ ..] => Table::parse(rest).map(|table| Row(Form::Table(table))),
-            // A row without cells is a single NULL: a value can't be empty.
+            // A row without cells is encoded as a single NULL datum, because a stored value cannot
+            // be empty.
             [0] => Ok(Row(Form::Pairs(&[]))),
             [] => Err(DecodeError::Truncated),
             pairs => Ok(Row(Form::Pairs(pairs))),
         }
     }
 
-    /// What the row has in the column.
+    /// Returns the cell of the given column.
     #[inline]
     pub fn cell(&self, column_id: i64) -> Result<Cell<'a>, DecodeError> {
         self.cell_near(column_id, &mut 0)
     }
 
-    /// Like [`cell`](Row::cell), but looks first at the place `near` and at the one behind it, and leaves there where
-    /// the cell was.
+    /// Like [`cell`](Row::cell), but first tries position `hint` and the position after it. Updates
+    /// `hint` to the position where the cell was found.
     ///
-    /// Either keep one place for a row and ask for ascending ids, or one for a column and ask many rows, which mostly
-    /// have it at the same place: no search is made then.
-    // Inlined, a caller that wants raw bytes never makes a `Cell`: nine columns of a row then take half the time.
+    /// There are two ways to avoid the binary search. Keep one hint per row and request column ids
+    /// in ascending order, or keep one hint per column and reuse it across rows, which usually
+    /// share a layout.
+    // Inlining lets a caller that needs raw bytes skip constructing a `Cell`, which halves the time
+    // to read a nine-column row.
     #[inline(always)]
     pub fn cell_near(&self, column_id: i64, near: &mut usize) -> Result<Cell<'a>, DecodeError> {
         match &self.0 {
@@ -79,7 +88,7 @@ impl<'a> Row<'a> {
     }
 }
 
-/// The parts of a row behind its version.
+/// The sections of a v2 row that follow the version byte.
 #[derive(Clone, Copy, Debug)]
 struct Table<'a> {
     is_large: bool,
@@ -106,7 +115,7 @@ impl<'a> Table<'a> {
 
     #[inline(always)]
     fn cell(&self, column_id: i64, near: &mut usize) -> Result<Cell<'a>, DecodeError> {
-        // Decided once, and not for each number that is read.
+        // Branch on the size flag once, rather than for every id and offset.
         if self.is_large {
             self.cell_of::<true>(column_id, near)
         } else {
@@ -148,7 +157,7 @@ impl<'a> Table<'a> {
             .or_else(|| self.find_between::<LARGE>(self.values, all, column_id))
     }
 
-    /// Searches the ids from `low` up to but without `high`, which ascend.
+    /// Binary-searches the sorted ids at positions `low..high`.
     fn find_between<const LARGE: bool>(
         &self,
         mut low: usize,
@@ -183,9 +192,9 @@ impl<'a> Table<'a> {
 }
 
 const WRONG_END: DecodeError =
-    DecodeError::Invalid("row: a value ends before it begins, or behind the row");
+    DecodeError::Invalid("row: value end offset is before its start or past the end of the row");
 
-/// The number at a place in a list of numbers of four bytes.
+/// Returns element `at` of a list of little-endian `u32`s.
 #[inline]
 fn number(list: &[u8], at: usize) -> Option<u32> {
     let (numbers, _) = list.as_chunks();
@@ -195,7 +204,7 @@ fn number(list: &[u8], at: usize) -> Option<u32> {
 fn cell_of_pairs<'a>(mut pairs: &'a [u8], column_id: i64) -> Result<Cell<'a>, DecodeError> {
     while !pairs.is_empty() {
         let Datum::Int(id) = Datum::read(&mut pairs)? else {
-            return Err(DecodeError::Invalid("row: an id of a column is no signed integer"));
+            return Err(DecodeError::Invalid("row: column id is not a signed integer"));
         };
         if id == column_id {
             return Ok(match Datum::read(&mut pairs)? {
@@ -208,7 +217,7 @@ fn cell_of_pairs<'a>(mut pairs: &'a [u8], column_id: i64) -> Result<Cell<'a>, De
     Ok(Cell::Missing)
 }
 
-/// The value of a cell of a column of signed integers.
+/// Decodes a raw cell of a signed integer column.
 #[inline]
 pub fn int(raw: &[u8]) -> Result<i64, DecodeError> {
     Ok(match *raw {
@@ -219,7 +228,7 @@ pub fn int(raw: &[u8]) -> Result<i64, DecodeError> {
     })
 }
 
-/// The value of a cell of a column of unsigned integers, or of bits.
+/// Decodes a raw cell of an unsigned integer or BIT column.
 #[inline]
 pub fn uint(raw: &[u8]) -> Result<u64, DecodeError> {
     Ok(match *raw {
@@ -230,37 +239,37 @@ pub fn uint(raw: &[u8]) -> Result<u64, DecodeError> {
     })
 }
 
-/// The value of a cell of a column of floating point numbers.
+/// Decodes a raw cell of a floating-point column.
 #[inline]
 pub fn real(raw: &[u8]) -> Result<f64, DecodeError> {
     let bytes = raw
         .try_into()
-        .map_err(|_| DecodeError::Invalid("floating point number: it has eight bytes"))?;
+        .map_err(|_| DecodeError::Invalid("float: expected 8 bytes"))?;
     Ok(real_of_ordered(u64::from_be_bytes(bytes)))
 }
 
 const NOT_A_NUMBER: DecodeError =
-    DecodeError::Invalid("integer: it has one, two, four or eight bytes");
+    DecodeError::Invalid("integer: expected 1, 2, 4 or 8 bytes");
 
-/// Makes rows, as a SQL layer does.
+/// Encodes rows in format v2, as a SQL layer would.
 #[derive(Clone, Debug, Default)]
 pub struct RowWriter {
     cells: BTreeMap<u32, Option<Vec<u8>>>,
 }
 
 impl RowWriter {
-    /// A row without cells.
+    /// Creates a writer for an empty row.
     pub fn new() -> RowWriter {
         RowWriter::default()
     }
 
-    /// NULL in a column.
+    /// Sets a column to NULL.
     pub fn null(&mut self, column_id: u32) -> &mut RowWriter {
         self.cells.insert(column_id, None);
         self
     }
 
-    /// A signed integer in a column.
+    /// Sets a column to a signed integer.
     pub fn int(&mut self, column_id: u32, value: i64) -> &mut RowWriter {
         let len = if i64::from(value as i8) == value {
             1
@@ -274,7 +283,7 @@ impl RowWriter {
         self.bytes(column_id, &value.to_le_bytes()[..len])
     }
 
-    /// An unsigned integer in a column.
+    /// Sets a column to an unsigned integer.
     pub fn uint(&mut self, column_id: u32, value: u64) -> &mut RowWriter {
         let len = match value {
             0..=0xff => 1,
@@ -285,21 +294,22 @@ impl RowWriter {
         self.bytes(column_id, &value.to_le_bytes()[..len])
     }
 
-    /// A floating point number in a column.
+    /// Sets a column to a float.
     pub fn real(&mut self, column_id: u32, value: f64) -> &mut RowWriter {
         self.bytes(column_id, &ordered_real(value).to_be_bytes())
     }
 
-    /// A byte string in a column.
+    /// Sets a column to a byte string.
     pub fn bytes(&mut self, column_id: u32, value: &[u8]) -> &mut RowWriter {
         self.cells.insert(column_id, Some(value.to_vec()));
         self
     }
 
-    /// The value of the record.
+    /// Returns the encoded row.
     ///
     /// # Panics
-    /// With more than 65,535 cells, or 4 GiB. A table has at most 4,096 columns, and a value is much smaller.
+    /// Panics if the row has more than 65,535 NULL or non-NULL cells, or 4 GiB of data. Real rows
+    /// are far smaller, since a table has at most 4,096 columns.
     pub fn finish(&self) -> Vec<u8> {
         let values = || self.cells.iter().filter_map(|(id, cell)| Some((*id, cell.as_ref()?)));
         let nulls = || self.cells.iter().filter(|(_, cell)| cell.is_none()).map(|(id, _)| *id);
@@ -309,7 +319,7 @@ impl RowWriter {
 
         let mut row = vec![VERSION, if is_large { LARGE } else { 0 }];
         for count in [values().count(), nulls().count()] {
-            let count = u16::try_from(count).expect("a row has at most 65,535 cells");
+            let count = u16::try_from(count).expect("row must have at most 65,535 cells");
             row.extend_from_slice(&count.to_le_bytes());
         }
         let put = |row: &mut Vec<u8>, number: u32, small_len: usize| {
@@ -320,7 +330,7 @@ impl RowWriter {
         let mut end = 0;
         for (_, value) in values() {
             end += value.len();
-            put(&mut row, u32::try_from(end).expect("a row is smaller than 4 GiB"), 2);
+            put(&mut row, u32::try_from(end).expect("row must be smaller than 4 GiB"), 2);
         }
         row.extend_from_slice(&data);
         row

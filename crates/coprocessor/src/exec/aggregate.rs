@@ -1,4 +1,4 @@
-//! One row for each group of rows.
+//! The hash and stream aggregation executor.
 
 use std::rc::Rc;
 
@@ -12,27 +12,28 @@ use crate::exec::state::{Aggregate, Members};
 use crate::expr::{Fault, Program};
 use crate::rows::Schema;
 
-/// Groups rows by the values of expressions, and aggregates each group.
+/// Groups rows by the group-by expressions and aggregates each group.
 ///
-/// A result is what the functions came to, then the values that make the group. Without rows there are no groups, and
-/// no result.
+/// An output row holds the aggregate results followed by the group-by values. Empty input produces
+/// no groups and no output rows.
 #[derive(Debug)]
 pub(crate) struct Aggregation<'p> {
     calls: Vec<Call<'p>>,
     group_by: Vec<Program<'p>>,
-    /// Rows come ordered by group, so that a group is complete when the next begins.
+    /// Whether the input is sorted by group, so that a group is complete when the next one starts.
     is_streamed: bool,
     schema: Rc<Schema>,
     groups: Groups,
-    /// The first group that was not given yet, when all rows have come.
+    /// The next group to emit while draining.
     next: usize,
 }
 
-/// A call of an aggregate function.
+/// An aggregate function call.
 #[derive(Debug)]
 pub(crate) struct Call<'p> {
     pub(crate) aggregate: Aggregate,
-    /// No constants but NULL: the others are of no interest to anybody who counts.
+    /// The argument expressions. For COUNT, non-NULL constants are dropped because they cannot
+    /// affect the result.
     pub(crate) arguments: Vec<Program<'p>>,
 }
 
@@ -46,7 +47,7 @@ impl<'p> Aggregation<'p> {
         Aggregation { calls, group_by, is_streamed, schema, groups: Groups::default(), next: 0 }
     }
 
-    /// The number of its group for each row.
+    /// Returns the group id of each selected row.
     fn group(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<Vec<u32>, Fault> {
         let columns = run_all(&self.group_by, batch, cx)?;
         let (mut numbers, mut key) = (Vec::with_capacity(batch.len()), Vec::new());
@@ -58,7 +59,7 @@ impl<'p> Aggregation<'p> {
         Ok(numbers)
     }
 
-    /// Adds the result of a group to the batch.
+    /// Appends the output row of a group to the batch.
     fn give(&self, group: usize, batch: &mut Batch) {
         batch.push_row(|row| {
             self.calls.iter().for_each(|call| call.aggregate.write(group, row));
@@ -80,7 +81,7 @@ impl Executor for Aggregation<'_> {
         };
         let members = if self.group_by.is_empty() { Members::One } else { Members::Each(&numbers) };
         for Call { aggregate, arguments } in &mut self.calls {
-            // What was counted can't be taken back: the batch fails as a whole.
+            // Earlier aggregate updates cannot be rolled back, so an error fails the whole batch.
             let arguments = run_all(arguments, batch, cx).map_err(|fault| fault.error)?;
             let before = aggregate.memory();
             aggregate.update(&arguments, batch.len(), members, self.groups.len())?;

@@ -1,4 +1,4 @@
-//! Numbers groups in the order in which they come.
+//! Assigns sequential ids to groups in order of first appearance.
 
 use std::hash::Hasher;
 
@@ -6,14 +6,16 @@ use rustc_hash::FxHasher;
 
 use crate::column::Blobs;
 
-/// A hash table from the values that make a group, encoded, to its number.
+/// An open-addressing hash table from encoded group keys to group ids.
 ///
-/// Keys lie in one piece of memory, and the table has four bytes a slot: a group costs little more than its values.
+/// Keys are stored contiguously and each slot takes 4 bytes, which keeps the per-group overhead
+/// small.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     keys: Blobs,
     hashes: Vec<u64>,
-    /// Numbers of groups, or [`FREE`]. A power of two of them, and at most half are taken.
+    /// Each slot holds a group id or [`FREE`]. The length is a power of two, and the load factor is
+    /// at most 50%.
     slots: Vec<u32>,
 }
 
@@ -25,7 +27,7 @@ impl Groups {
         self.hashes.len()
     }
 
-    /// The number of the group with this key, which is the next one if it is new.
+    /// Returns the id of the group with this key, assigning the next id if the key is new.
     #[inline]
     pub(crate) fn number(&mut self, key: &[u8]) -> u32 {
         if self.slots.len() <= 2 * self.len() {
@@ -40,7 +42,7 @@ impl Groups {
             }
             slot = (slot + 1) & (self.slots.len() - 1);
         }
-        let group = u32::try_from(self.len()).expect("four billion groups fit into no memory");
+        let group = u32::try_from(self.len()).expect("group count must fit in a u32");
         self.slots[slot] = group;
         self.hashes.push(hash);
         self.keys.push(key);
@@ -51,7 +53,7 @@ impl Groups {
         self.keys.get(group)
     }
 
-    /// Forgets all groups but the last, which becomes the first.
+    /// Removes all groups except the last, which becomes group 0.
     pub(crate) fn keep_last(&mut self) {
         let last = self.len().checked_sub(1).map(|last| self.keys.get(last).to_vec());
         self.keys.clear();
@@ -62,7 +64,7 @@ impl Groups {
         }
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.keys.memory()
             + self.hashes.capacity() * size_of::<u64>()

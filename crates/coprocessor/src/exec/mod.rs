@@ -1,8 +1,8 @@
-//! Executors: what a plan does to its rows, batch by batch.
+//! Batch executors.
 //!
-//! A scan fills a batch, which then passes the other executors one after the other. Each takes rows out of it, puts
-//! others in their place, or keeps what it needs until all have come. Nothing calls itself, so that a long plan costs
-//! no stack.
+//! The scan fills a batch, which is then pushed through the other executors in order. An executor
+//! can filter the rows, replace them, or buffer state until the input ends. Execution is iterative,
+//! so a long plan cannot overflow the stack.
 
 mod aggregate;
 mod groups;
@@ -23,38 +23,39 @@ pub(crate) use scan::{Scan, Wanted};
 pub(crate) use state::Aggregate;
 pub(crate) use top_n::{Order, TopN};
 
-/// An executor behind the scan.
+/// An executor downstream of the scan.
 pub(crate) trait Executor {
-    /// Takes the selected rows of a batch, of which there are some. Those that are selected afterwards go on to the
-    /// next executor.
+    /// Processes the selected rows of a non-empty batch. The rows that are selected on return go to
+    /// the next executor.
     ///
     /// # Errors
-    /// With the place of a row, nothing has happened yet: the batch may come again with the rows before it.
+    /// Returns the position of the failing row. If the position is non-zero, the executor's state
+    /// is unchanged, and the caller may retry with the rows before it.
     fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), Fault>;
 
-    /// Whether more rows would change nothing.
+    /// Returns whether the executor needs no more input.
     fn has_enough(&self) -> bool {
         false
     }
 
-    /// Puts some of the rows that were kept into the batch, or none if there are no more. Called when the last row has
-    /// come.
+    /// Fills the batch with buffered output rows, or leaves it empty if none remain. Called
+    /// repeatedly after the input ends.
     fn drain(&mut self, batch: &mut Batch, _cx: &mut Context<'_>) -> Result<()> {
         batch.truncate(0);
         Ok(())
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     fn memory(&self) -> usize {
         0
     }
 }
 
-/// Executors behind a scan, and where their rows end up.
+/// The executors downstream of the scan, and the response that receives their output.
 pub(crate) struct Chain<'p> {
     pub(crate) executors: Vec<Box<dyn Executor + 'p>>,
     pub(crate) answer: Answer,
-    /// How many of those that give rows, the scan first, need not give any more.
+    /// The number of leading stages whose output is no longer needed. The scan is the first stage.
     done: usize,
 }
 
@@ -64,7 +65,7 @@ impl<'p> Chain<'p> {
         Chain { executors, answer, done: done.map_or(0, |last| last + 1) }
     }
 
-    /// Runs the plan to its end.
+    /// Runs the plan to completion.
     pub(crate) fn run(
         &mut self,
         mut scan: Scan<'_>,
@@ -87,10 +88,10 @@ impl<'p> Chain<'p> {
         Ok(())
     }
 
-    /// Lets a batch pass the executors from `first` on.
+    /// Pushes a batch through the executors, starting at index `first`.
     ///
-    /// A row that can't be computed fails the request only if the rows before it are not enough: `LIMIT 1` has never
-    /// looked at the second.
+    /// An evaluation error fails the request only if the rows before the failing one do not satisfy
+    /// the plan. For example, `LIMIT 1` must not fail on the second row.
     fn pass(&mut self, batch: &mut Batch, first: usize, cx: &mut Context<'_>) -> Result<()> {
         let mut failure: Option<Error> = None;
         let mut next = first;
@@ -101,7 +102,7 @@ impl<'p> Chain<'p> {
             if let Err(fault) = executor.push(batch, cx) {
                 batch.cut(fault.place);
                 if !batch.is_empty() {
-                    // The rows before come again, with their warnings.
+                    // The preceding rows are retried and will raise their warnings again.
                     cx.forget_warnings(noted);
                 }
                 failure = Some(fault.error);
@@ -117,7 +118,8 @@ impl<'p> Chain<'p> {
             return Err(failure);
         }
         self.answer.add(batch, cx)?;
-        // The batch is done with: its memory counts again when it is filled.
+        // Exclude the consumed batch from the total. Its memory is counted again when it is
+        // refilled.
         let kept: usize = self.executors.iter().map(|executor| executor.memory()).sum();
         cx.count(kept + self.answer.memory())
     }

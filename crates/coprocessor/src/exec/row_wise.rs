@@ -1,4 +1,4 @@
-//! Executors that keep no rows: what becomes of one does not depend on the others.
+//! Executors that do not buffer rows: selection, limit and projection.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -12,10 +12,10 @@ use crate::expr::{Fault, Program, Vector};
 use crate::rows::Schema;
 use crate::value::Type;
 
-/// Rows for which all conditions are true.
+/// Keeps the rows for which all conditions are true.
 #[derive(Debug)]
 pub(crate) struct Selection<'p> {
-    /// Their results are integers.
+    /// The filter conditions. Each evaluates to an integer.
     pub(crate) conditions: Vec<Program<'p>>,
 }
 
@@ -24,8 +24,8 @@ impl Executor for Selection<'_> {
         for condition in &self.conditions {
             batch.load(condition.columns(), cx)?;
             let truth = condition.run(batch, cx)?.into_ints();
-            // Every place is written, and the next one overwrites it unless it stays: half of the rows would be a
-            // branch that nobody can predict.
+            // Filter without branching: always write the position, and advance only if the row
+            // passes. A branch would be unpredictable at around 50% selectivity.
             let (mut left, mut count) = (vec![0; truth.len()], 0);
             for (nth, place) in batch.places().iter().enumerate() {
                 left[count] = place as u32;
@@ -42,10 +42,10 @@ impl Executor for Selection<'_> {
     }
 }
 
-/// The first rows.
+/// Passes on a limited number of rows.
 #[derive(Debug)]
 pub(crate) struct Limit {
-    /// How many may still come.
+    /// The number of rows that may still pass.
     pub(crate) left: u64,
 }
 
@@ -62,7 +62,7 @@ impl Executor for Limit {
     }
 }
 
-/// Rows of computed columns, one for each expression.
+/// Replaces each row with a computed row that has one column per expression.
 #[derive(Debug)]
 pub(crate) struct Projection<'p> {
     pub(crate) expressions: Vec<Program<'p>>,
@@ -87,7 +87,7 @@ impl Executor for Projection<'_> {
     }
 }
 
-/// What expressions come to for the selected rows.
+/// Evaluates each expression over the selected rows.
 pub(super) fn run_all<'a>(
     expressions: &'a [Program<'_>],
     batch: &'a Batch,
@@ -101,7 +101,7 @@ pub(super) fn run_all<'a>(
     Ok(columns)
 }
 
-/// Appends what expressions came to for a row, as it lies in rows.
+/// Appends the expression results for the `nth` row to `row` as datums.
 pub(super) fn write_row(
     columns: &[Vector<'_>],
     expressions: &[Program<'_>],

@@ -1,4 +1,4 @@
-//! The scan at the begin of a plan: keys and values become rows.
+//! Table and index scans, which turn key-value pairs into batches of rows.
 
 use std::rc::Rc;
 
@@ -14,35 +14,35 @@ use crate::context::Context;
 use crate::rows::{RowSource, Schema};
 use crate::{Direction, Error, Result, Source};
 
-/// Rows of the first batch: a point query wants no more.
+/// The size of the first batch, kept small for point queries. Later batches double in size.
 const FIRST_BATCH: usize = 32;
 
-/// What of rows somebody will look at.
+/// Describes which parts of the scanned rows the plan needs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
-    /// Columns that the next executor reads, ascending.
+    /// The columns to decode during the scan, in ascending order.
     pub(crate) at_once: Vec<usize>,
-    /// Whether rows are kept as they are, for whoever comes later.
+    /// Whether to retain the encoded rows for later executors or the response.
     pub(crate) rows: bool,
-    /// Whether anything but the handle of records is read.
+    /// Whether the plan reads any column other than the handle.
     pub(crate) cells: bool,
-    /// Whether the handle is.
+    /// Whether the plan reads the handle.
     pub(crate) handle: bool,
-    /// No more rows than so many.
+    /// The maximum number of rows left to scan.
     pub(crate) most: u64,
 }
 
-/// Reads ranges of keys.
+/// A table or index scan over a list of key ranges.
 #[derive(Debug)]
 pub(crate) struct Scan<'r> {
     schema: Rc<Schema>,
     wanted: Wanted,
     direction: Direction,
-    /// Whether a range that is one key can have one row only.
+    /// Whether point ranges can be read with a point get. True for tables and unique indexes.
     has_points: bool,
-    /// The ranges that are still to be read, in the order of their keys.
+    /// The remaining ranges, in key order.
     ranges: &'r [KeyRange],
-    /// Whether the source stands in a range.
+    /// Whether the source is in the middle of scanning a range.
     is_in_range: bool,
     batch_rows: usize,
 }
@@ -64,7 +64,8 @@ impl<'r> Scan<'r> {
         Batch::new(&self.schema)
     }
 
-    /// Puts the next rows into `batch`, which may have none for once. Returns `false` at the end.
+    /// Fills `batch` with the next rows. The batch may be empty even if more rows follow. Returns
+    /// `false` once all ranges are exhausted.
     pub(crate) fn fill(
         &mut self,
         batch: &mut Batch,
@@ -78,7 +79,8 @@ impl<'r> Scan<'r> {
         batch.reset(&self.schema);
         batch.decode_at_once(&self.wanted.at_once, self.batch_rows.min(most))?;
 
-        // Ranges count like rows, so that many empty ones don't go unnoticed by the allowance.
+        // Count each range as a step too, so that a long run of empty ranges still triggers budget
+        // checks.
         let mut steps = 0;
         while steps < self.batch_rows && batch.len() < most && !batch.is_full() {
             steps += 1;
@@ -115,7 +117,8 @@ impl<'r> Scan<'r> {
         Some(range)
     }
 
-    /// Handles of records lie in their keys, those of entries of a unique index in values.
+    /// Returns whether the scan needs values. A record stores its handle in the key, while a unique
+    /// index entry stores it in the value.
     fn reads_values(&self) -> bool {
         match self.schema.source {
             RowSource::Record { .. } => self.wanted.cells,
@@ -124,7 +127,7 @@ impl<'r> Scan<'r> {
     }
 }
 
-/// Puts a pair into the batch, as far as anybody wants it.
+/// Appends a key-value pair to the batch, decoding and retaining only what the plan needs.
 #[inline]
 fn take(
     schema: &Schema,
@@ -158,11 +161,12 @@ fn take(
             });
             Ok(())
         }
-        RowSource::Computed => unreachable!("a scan reads what is stored"),
+        RowSource::Computed => unreachable!("scan source must be a table or an index"),
     }
 }
 
-/// The handle of an entry whose key does not have it.
+/// Returns the handle stored in the value of an index entry, or `None` if the key already contains
+/// it.
 fn handle_of_value(
     schema: &Schema,
     mut values: &[u8],
@@ -175,12 +179,13 @@ fn handle_of_value(
         return Ok(None);
     }
     let handle = key::index_value_handle(value);
-    handle.map(Some).ok_or(DecodeError::Invalid("handle: the entry of the index has none"))
+    handle.map(Some).ok_or(DecodeError::Invalid("index entry: no handle in key or value"))
 }
 
-/// Whether a range is a single key under which no more than one row can lie.
+/// Returns whether `range` is a point range that can match at most one row.
 ///
-/// Of a unique index that is so if the key has all values and none of them is NULL: any number of rows may have a NULL.
+/// For a unique index, the key must contain all indexed values and none may be NULL, because
+/// uniqueness does not apply to NULLs.
 fn is_one_row(schema: &Schema, range: &KeyRange) -> bool {
     if !is_next(&range.start, &range.end) {
         return false;
@@ -199,7 +204,8 @@ fn is_one_row(schema: &Schema, range: &KeyRange) -> bool {
     }
 }
 
-/// Whether `end` is `start` with a zero behind it, or, as one number, one more.
+/// Returns whether `end` is `start` with a zero byte appended, or `start` incremented as a
+/// big-endian number.
 fn is_next(start: &[u8], end: &[u8]) -> bool {
     if start.len() != end.len() {
         return end.strip_prefix(start) == Some(&[0]);

@@ -1,4 +1,4 @@
-//! Aggregate functions: what each has of every group so far.
+//! Aggregate functions and their per-group state.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use crate::context::out_of_range;
 use crate::expr::{Items, Vector};
 use crate::value::{Kind, Type};
 
-/// Functions of many rows.
+/// The supported aggregate functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Function {
     Count,
@@ -21,20 +21,20 @@ enum Function {
     First,
 }
 
-/// An aggregate function with its state.
+/// An aggregate function with its per-group state.
 ///
-/// Its result is partial: another part of the table is aggregated elsewhere, and the SQL layer puts parts together. An
-/// average is therefore a count and a sum.
+/// Results are partial aggregates, which the SQL layer merges across regions. AVG therefore returns
+/// a count and a sum.
 #[derive(Debug)]
 pub(crate) struct Aggregate {
     function: Function,
-    /// What it is computed of.
+    /// The argument type.
     ty: Type,
     counts: Vec<i64>,
     values: Values,
 }
 
-/// A value for each group; `None` is NULL.
+/// One accumulated value per group. `None` is NULL.
 #[derive(Debug)]
 enum Values {
     Int(Vec<Option<i64>>),
@@ -42,12 +42,12 @@ enum Values {
     Bytes { values: Vec<Option<Vec<u8>>>, held: usize },
 }
 
-/// To which group each row belongs.
+/// Maps each row of a batch to its group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Members<'a> {
-    /// There is one group.
+    /// All rows belong to group 0.
     One,
-    /// The number of its group for each row.
+    /// The group id of each row.
     Each(&'a [u32]),
 }
 
@@ -62,8 +62,8 @@ impl Members<'_> {
 }
 
 impl Aggregate {
-    /// The function that the type of an expression means, of values of type `ty`. `None` for other types of
-    /// expressions.
+    /// Creates the aggregate function `tp` for arguments of type `ty`. Returns `None` if `tp` is
+    /// not a supported aggregate function.
     pub(crate) fn new(tp: ExprType, ty: Type) -> Option<Aggregate> {
         let function = match tp {
             ExprType::Count => Function::Count,
@@ -82,12 +82,12 @@ impl Aggregate {
         Some(Aggregate { function, ty, counts: Vec::new(), values })
     }
 
-    /// Whether it counts rows, and may be called with any number of arguments.
+    /// Returns whether this is COUNT, which accepts any number of arguments.
     pub(crate) fn is_count(&self) -> bool {
         self.function == Function::Count
     }
 
-    /// The types of the columns that its result has.
+    /// Returns the types of the result columns.
     pub(crate) fn result(&self) -> Vec<Type> {
         let sum = self.ty.kind().signed(false);
         match self.function {
@@ -98,7 +98,7 @@ impl Aggregate {
         }
     }
 
-    /// Takes `rows` rows, which belong to groups below `groups`.
+    /// Updates the state with `rows` input rows. `groups` is the total number of groups so far.
     pub(crate) fn update(
         &mut self,
         arguments: &[Vector<'_>],
@@ -158,12 +158,12 @@ impl Aggregate {
                     *held += values[before..].iter().flatten().map(Vec::len).sum::<usize>();
                 }
             }
-            _ => unreachable!("arguments were converted to what the function is made for"),
+            _ => unreachable!("aggregate argument does not match the compiled type"),
         }
         Ok(())
     }
 
-    /// Appends the result for a group, as it lies in rows.
+    /// Appends the result of a group to `out` as datums.
     pub(crate) fn write(&self, group: usize, out: &mut Vec<u8>) {
         if matches!(self.function, Function::Count | Function::Avg) {
             datum::write_int(out, self.counts[group]);
@@ -190,7 +190,7 @@ impl Aggregate {
         }
     }
 
-    /// Forgets all groups but the last, which becomes the first.
+    /// Removes all groups except the last, which becomes group 0.
     pub(crate) fn keep_last(&mut self) {
         fn keep_last<T>(values: &mut Vec<T>) {
             values.drain(..values.len().saturating_sub(1));
@@ -206,7 +206,7 @@ impl Aggregate {
         }
     }
 
-    /// Bytes of memory that are held.
+    /// Returns the memory usage in bytes.
     pub(crate) fn memory(&self) -> usize {
         let values = match &self.values {
             Values::Int(values) => values.capacity() * size_of::<Option<i64>>(),
@@ -219,7 +219,7 @@ impl Aggregate {
     }
 }
 
-/// Counts rows in which no argument is NULL.
+/// Counts, per group, the rows in which no argument is NULL.
 fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, members: Members<'_>) {
     let has_nulls = arguments.iter().any(|argument| !argument.nulls().is_empty());
     if let (Members::One, false) = (members, has_nulls) {
@@ -233,7 +233,8 @@ fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, members: Mem
     }
 }
 
-/// Brings values that are not NULL to their groups. `f` gets what the group has, if it has anything.
+/// Folds each non-NULL item into its group's accumulator. `f` receives `None` for the first item of
+/// a group.
 fn fold<T: Copy>(
     values: &mut Vec<Option<T>>,
     items: &Items<'_, T>,
@@ -259,7 +260,8 @@ fn fold<T: Copy>(
     Ok(())
 }
 
-/// Like [`fold`] for texts, of which the group keeps the new one if it is `better`.
+/// Like [`fold`], but for MIN and MAX of strings. Replaces a group's value if `better(new, old)` is
+/// true.
 fn keep(
     values: &mut Vec<Option<Vec<u8>>>,
     held: &mut usize,
@@ -286,7 +288,8 @@ fn keep(
     }
 }
 
-/// Gives groups that are new the value of their first row. New groups are numbered as they come.
+/// Initialises each new group with the value of its first row. Relies on group ids being assigned
+/// in order of first appearance.
 fn first<T: Clone, U>(
     values: &mut Vec<Option<U>>,
     items: &Items<'_, T>,
@@ -300,7 +303,8 @@ fn first<T: Clone, U>(
     }
 }
 
-/// Sums of integers have a sign, whatever the integers have.
+/// Adds `item` to an integer sum, failing on overflow. The sum is always signed, even for unsigned
+/// input.
 fn add(sum: Option<i64>, item: i64, ty: Type) -> Result<i64> {
     let sum = sum.unwrap_or(0);
     let fits = ty != Type::Uint || 0 <= item;

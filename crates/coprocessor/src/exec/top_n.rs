@@ -1,4 +1,4 @@
-//! The first rows in an order.
+//! The TopN executor (`ORDER BY ... LIMIT n`).
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -16,18 +16,18 @@ use crate::expr::{Fault, Program, Vector};
 use crate::rows::Schema;
 use crate::value::Type;
 
-/// Keeps the first rows. Equal rows keep the order in which they came.
+/// Keeps the first N rows in sort order. The sort is stable.
 #[derive(Debug)]
 pub(crate) struct TopN<'p> {
     order_by: Vec<Program<'p>>,
     orders: Vec<Order>,
     schema: Rc<Schema>,
     first: First,
-    /// The rows in their order, when all have come.
+    /// The sorted output rows. Set once the input has ended.
     sorted: Option<vec::IntoIter<Entry>>,
 }
 
-/// The direction of an order.
+/// A sort direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     Ascending,
@@ -36,25 +36,26 @@ pub(crate) enum Order {
 
 #[derive(Debug)]
 struct Entry {
-    /// Bytes whose order is that of the rows.
+    /// The memcomparable sort key.
     key: Vec<u8>,
     number: u64,
     row: Vec<u8>,
 }
 
-/// A heap whose top is the last of the rows that it keeps.
+/// A bounded max-heap. Its top is the retained row that sorts last.
 #[derive(Debug)]
 struct First {
     limit: usize,
     heap: BinaryHeap<Entry>,
-    /// Bytes of keys and rows in the heap.
+    /// The total size in bytes of the keys and rows in the heap.
     held: usize,
-    /// How many rows came.
+    /// The number of rows offered so far. Used as a sequence number to break ties.
     count: u64,
 }
 
 impl<'p> TopN<'p> {
-    /// The first `limit` rows of `schema`, ordered by one expression after the other.
+    /// Creates an executor that returns the first `limit` rows, sorted by the expressions in
+    /// `order_by`.
     pub(crate) fn new(
         order_by: Vec<(Program<'p>, Order)>,
         limit: u64,
@@ -68,7 +69,8 @@ impl<'p> TopN<'p> {
 }
 
 impl First {
-    /// Puts a row into the heap if it belongs there. `key` may be exchanged for another piece of memory.
+    /// Inserts a row if it is among the first `limit` rows so far. May swap `key` with the buffer
+    /// of an evicted row.
     #[inline]
     fn offer(&mut self, key: &mut Vec<u8>, row: &[u8]) {
         self.count += 1;
@@ -135,7 +137,8 @@ impl Executor for TopN<'_> {
     }
 }
 
-/// Appends bytes whose order is that of values. No such bytes begin with those of another value.
+/// Appends the memcomparable encoding of a value. The encoding is prefix-free, so sort keys can be
+/// concatenated.
 #[inline]
 fn write_key(vector: &Vector<'_>, nth: usize, ty: Type, out: &mut Vec<u8>) {
     let datum = match vector {

@@ -1,4 +1,4 @@
-//! Numbers from numbers. What does not fit into its type is an error, and one over zero is NULL.
+//! Arithmetic functions. Overflow is an error, and division by zero yields NULL.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use crate::Result;
 use crate::context::{Context, out_of_range};
 use crate::value::Type;
 
-/// What is done to two numbers.
+/// A binary arithmetic operator.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Operation {
     Plus,
@@ -26,7 +26,7 @@ impl Operation {
     }
 }
 
-/// The result has no sign if one of the operands has none.
+/// Applies an integer operation. The result is unsigned if either operand is unsigned.
 pub(super) fn ints<'a>(
     operation: Operation,
     a: &Items<'a, i64>,
@@ -97,7 +97,7 @@ pub(super) fn divide<'a>(
     Ok(Items::collect(quotients.into_iter()))
 }
 
-/// The result has a sign.
+/// Negates integers. The result is always signed.
 pub(super) fn negate<'a>(a: &Items<'a, i64>, ty: Type) -> Result<Items<'a, i64>, Fault> {
     let negated = |a| i64::try_from(-wide(a, ty)).ok();
     checked(a, a, |a, _| negated(a)).map_err(|nth| {
@@ -106,7 +106,7 @@ pub(super) fn negate<'a>(a: &Items<'a, i64>, ty: Type) -> Result<Items<'a, i64>,
     })
 }
 
-/// An integer of either type as what it means.
+/// Widens a signed or unsigned integer to `i128`, preserving its numeric value.
 #[inline]
 pub(super) fn wide(value: i64, ty: Type) -> i128 {
     if ty == Type::Uint { i128::from(value as u64) } else { i128::from(value) }
@@ -116,7 +116,8 @@ fn finite(value: f64) -> Option<f64> {
     value.is_finite().then_some(value)
 }
 
-/// Applies `f` to pairs of values. An error is the first pair for which there is no result though both are there.
+/// Applies `f` pairwise. Fails with the index of the first pair of non-NULL values for which `f`
+/// returns `None`.
 fn checked<'a, T: Clone + Copy + Default>(
     a: &Items<'a, T>,
     b: &Items<'a, T>,
@@ -134,7 +135,7 @@ fn checked<'a, T: Clone + Copy + Default>(
     Ok(Items { values: Cow::Owned(values), nulls })
 }
 
-/// Which pairs have a NULL.
+/// Returns the union of two NULL masks.
 pub(super) fn either_null<'a>(a: &Cow<'a, [bool]>, b: &Cow<'a, [bool]>) -> Cow<'a, [bool]> {
     let (short, long) = if a.len() < b.len() { (a, b) } else { (b, a) };
     let mut nulls = long.clone();

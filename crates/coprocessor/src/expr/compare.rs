@@ -1,4 +1,4 @@
-//! Truth from values: comparisons, and the logic of three values.
+//! Comparisons, three-valued logic and conditional functions.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -8,7 +8,7 @@ use super::function::Comparison;
 use super::vector::{Items, Vector};
 use crate::value::Type;
 
-/// Compares integers as what they mean, whatever their types.
+/// Compares integers by numeric value, even if their signedness differs.
 pub(super) fn ints<'a>(
     comparison: Comparison,
     a: &Items<'a, i64>,
@@ -29,7 +29,8 @@ pub(super) fn reals<'a>(
     a: &Items<'a, f64>,
     b: &Items<'a, f64>,
 ) -> Items<'a, i64> {
-    // Only damaged data have what is no number. It is equal to everything, which ends every search.
+    // NaN only occurs in corrupt data. Treat it as equal to everything, so that the comparison
+    // always has a result.
     compare(comparison, a, b, |a, b| a.partial_cmp(b).unwrap_or(Ordering::Equal))
 }
 
@@ -41,7 +42,7 @@ pub(super) fn bytes<'a>(
     compare(comparison, a, b, |a, b| a.cmp(b))
 }
 
-/// -1, 0 or 1.
+/// Evaluates `STRCMP`, which returns -1, 0 or 1.
 pub(super) fn strcmp<'a>(
     a: &Items<'a, Cow<'a, [u8]>>,
     b: &Items<'a, Cow<'a, [u8]>>,
@@ -65,7 +66,7 @@ fn compare<'a, T: Clone>(
     }
 }
 
-/// Applies `f` to pairs of values. One with a NULL gives NULL.
+/// Applies `f` pairwise. The result is NULL if either value is NULL.
 fn pairs<'a, T: Clone>(
     a: &Items<'a, T>,
     b: &Items<'a, T>,
@@ -75,17 +76,18 @@ fn pairs<'a, T: Clone>(
     Items { values: Cow::Owned(values), nulls: either_null(&a.nulls, &b.nulls) }
 }
 
-/// False if one is, then NULL if one is.
+/// Evaluates `AND`: false if either operand is false, otherwise NULL if either is NULL.
 pub(super) fn and<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>) -> Items<'a, i64> {
     decide(a, b, 0)
 }
 
-/// True if one is, then NULL if one is.
+/// Evaluates `OR`: true if either operand is true, otherwise NULL if either is NULL.
 pub(super) fn or<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>) -> Items<'a, i64> {
     decide(a, b, 1)
 }
 
-/// `decisive` if one is that, then NULL if one is, else the other truth value.
+/// Implements `AND` and `OR`. Returns `decisive` if either operand has that truth value. Otherwise
+/// returns NULL if either operand is NULL, and the opposite of `decisive` if neither is.
 fn decide<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>, decisive: i64) -> Items<'a, i64> {
     let is_decisive = |value: i64| i64::from(value != 0) == decisive;
     if a.nulls.is_empty() && b.nulls.is_empty() {
@@ -101,21 +103,21 @@ fn decide<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>, decisive: i64) -> Items<'a
     }))
 }
 
-/// Whether a value is zero; NULL for NULL.
+/// Evaluates `NOT`: true for zero, and NULL for NULL.
 pub(super) fn not<'a, T: Clone + Default + PartialEq>(a: Items<'a, T>) -> Items<'a, i64> {
     let zero = T::default();
     let values = a.values.iter().map(|value| i64::from(*value == zero)).collect();
     Items { values: Cow::Owned(values), nulls: a.nulls }
 }
 
-/// Never NULL itself.
+/// Evaluates `IS NULL`. The result is never NULL.
 pub(super) fn is_null<'a>(vector: &Vector<'_>) -> Items<'a, i64> {
     let mut values: Vec<i64> = vector.nulls().iter().map(|&is_null| is_null.into()).collect();
     values.resize(vector.len(), 0);
     Items::of(values)
 }
 
-/// The first of two that is not NULL.
+/// Evaluates `IFNULL`: `a` unless it is NULL, otherwise `b`.
 pub(super) fn if_null<'a, T: Clone + Default>(a: Items<'a, T>, b: &Items<'a, T>) -> Items<'a, T> {
     if a.nulls.is_empty() {
         return a;
@@ -123,7 +125,7 @@ pub(super) fn if_null<'a, T: Clone + Default>(a: Items<'a, T>, b: &Items<'a, T>)
     Items::collect(a.iter().zip(b.iter()).map(|(a, b)| a.or(b).cloned()))
 }
 
-/// One of two, by a condition that NULL does not meet.
+/// Evaluates `IF(condition, a, b)`. A NULL condition is treated as false.
 pub(super) fn choose<'a, T: Clone + Default>(
     condition: &Items<'a, i64>,
     a: &Items<'a, T>,

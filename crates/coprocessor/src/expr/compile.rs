@@ -1,7 +1,7 @@
-//! From an encoded expression to a [`Program`].
+//! Compiles an encoded expression into a [`Program`].
 //!
-//! Nothing calls itself here: functions that wait for their operands lie on a stack of their own, whose height is
-//! bounded.
+//! The compiler is not recursive. Calls with pending operands are kept on an explicit stack of
+//! bounded depth.
 
 use std::borrow::Cow;
 
@@ -20,34 +20,35 @@ use crate::rows::{Schema, unsupported};
 use crate::value::{self, Kind, Type};
 use crate::{Error, Result};
 
-/// A part of an expression whose steps are there.
+/// A compiled subexpression whose steps have been emitted.
 struct Operand {
     ty: Type,
-    /// Whether it may come to an error or a warning.
+    /// Whether evaluating it can raise an error or a warning.
     can_fail: bool,
 }
 
-/// A function that waits for operands.
+/// A function call whose operands are still being compiled.
 struct Call<'p> {
     function: Function,
     kind: Kind,
     signature: ScalarFuncSig,
-    /// The flags of the type that the plan gives the result.
+    /// The flags of the result type declared in the plan.
     type_flag: Option<u32>,
     children: Fields<'p>,
-    /// How many operands are there.
+    /// The number of operands compiled so far.
     operands: usize,
-    /// The types of the first two.
+    /// The types of the first two operands.
     types: [Type; 2],
     can_fail: bool,
-    /// The step that looks only at rows for which the next operand counts.
+    /// The index of the [`Step::Narrow`] that guards the current operand, if any.
     only: Option<usize>,
-    /// Constants of `IN (...)`, and the step that will look into them.
+    /// For `IN (...)`, the index of the step reserved for the lookup, and the constants collected
+    /// for it.
     list: Option<(usize, List<'p>)>,
 }
 
 impl<'p> Program<'p> {
-    /// Compiles an encoded `tipb::Expr` over rows of `schema`.
+    /// Compiles an encoded `tipb::Expr` against `schema`.
     pub(crate) fn compile(
         expression: &'p [u8],
         schema: &Schema,
@@ -61,7 +62,7 @@ impl<'p> Program<'p> {
             let mut done = None;
             if node.tp == ExprType::ScalarFunc as i32 {
                 if calls.len() == EXPRESSION_DEPTH_MAX {
-                    let why = format!("an expression nests deeper than {EXPRESSION_DEPTH_MAX}");
+                    let why = format!("expression exceeds the maximum nesting depth of {EXPRESSION_DEPTH_MAX}");
                     return Err(Error::Invalid(why));
                 }
                 calls.push(Call::open(&node)?);
@@ -75,7 +76,7 @@ impl<'p> Program<'p> {
             }
             next = loop {
                 let Some(call) = calls.last_mut() else {
-                    break 'whole done.expect("without a function there is a leaf");
+                    break 'whole done.expect("root operand must be compiled when the call stack is empty");
                 };
                 if let Some(operand) = done.take() {
                     call.accept(operand, &mut steps);
@@ -94,7 +95,7 @@ impl<'p> Program<'p> {
         Ok(Program { steps, ty: whole.ty, columns })
     }
 
-    /// The same expression with a result of another kind.
+    /// Returns the program with its result converted to kind `to`.
     pub(crate) fn converted(mut self, to: Kind) -> Program<'p> {
         convert_last(&mut self.steps, self.ty, to);
         if self.ty.kind() != to {
@@ -124,7 +125,7 @@ impl<'p> Call<'p> {
         })
     }
 
-    /// Steps of an operand are about to follow.
+    /// Emits the steps that must precede the next operand.
     fn expect_operand(&mut self, steps: &mut Vec<Step<'p>>) {
         if self.function == Function::In && self.operands == 1 {
             steps.push(Step::Constant(Vector::Int(Items::of(vec![0]))));
@@ -136,7 +137,7 @@ impl<'p> Call<'p> {
         }
     }
 
-    /// The steps of an operand are there.
+    /// Records an operand whose steps have just been emitted, converting it if necessary.
     fn accept(&mut self, operand: Operand, steps: &mut Vec<Step<'p>>) {
         let kind = self.function.operand(self.operands, self.kind);
         let may_warn = convert_last(steps, operand.ty, kind);
@@ -156,7 +157,8 @@ impl<'p> Call<'p> {
             }
             if self.list.is_some() {
                 steps.push(Step::Match([self.types[0], ty]));
-                // Constants behind it must not hide that it fails.
+                // Start a new list, so that a match on a later constant cannot suppress this
+                // operand's error.
                 if can_fail {
                     self.end_list(steps);
                     self.begin_list(steps);
@@ -170,7 +172,7 @@ impl<'p> Call<'p> {
         self.can_fail |= can_fail;
     }
 
-    /// Constants of `IN (...)` are looked up at this step.
+    /// Reserves a step for looking up the following constants of `IN (...)`.
     fn begin_list(&mut self, steps: &mut Vec<Step<'p>>) {
         self.list = Some((steps.len(), List::new(self.types[0])));
         steps.push(Step::Pass);
@@ -182,11 +184,11 @@ impl<'p> Call<'p> {
         }
     }
 
-    /// All operands are there.
+    /// Checks the operand count and emits the call.
     fn close(mut self, steps: &mut Vec<Step<'p>>) -> Result<Operand> {
         if !self.function.takes(self.operands) {
             let name = self.signature.as_str_name();
-            return Err(Error::Invalid(format!("{name} with {} operands", self.operands)));
+            return Err(Error::Invalid(format!("wrong number of arguments for {name}: {}", self.operands)));
         }
         if self.function == Function::In {
             self.end_list(steps);
@@ -200,12 +202,14 @@ impl<'p> Call<'p> {
     }
 }
 
-/// Makes the result of the last steps one of kind `to`. Returns whether that may come to warnings.
+/// Converts the most recently emitted operand to kind `to`. Returns whether the conversion can
+/// raise warnings.
 fn convert_last(steps: &mut Vec<Step<'_>>, from: Type, to: Kind) -> bool {
     if from.kind() == to {
         return false;
     }
-    // An operand that ends with a constant is one. What is worth a warning is left for when there are rows.
+    // If the last step is a constant, the whole operand is constant and can be folded. A conversion
+    // that would warn is left to run time, so that it warns per row.
     if let Some(Step::Constant(constant)) = steps.last_mut()
         && let Some(converted) = convert_exactly(constant, from, to)
     {
@@ -216,16 +220,16 @@ fn convert_last(steps: &mut Vec<Step<'_>>, from: Type, to: Kind) -> bool {
     from == Type::Bytes
 }
 
-/// A column or a constant.
+/// Compiles a column reference or a constant.
 fn leaf<'p>(node: &Node<'p>, schema: &Schema) -> Result<(Step<'p>, Type)> {
     let tp = ExprType::try_from(node.tp)
-        .map_err(|_| Error::Unsupported(format!("an expression of type {}", node.tp)))?;
+        .map_err(|_| Error::Unsupported(format!("expression type {}", node.tp)))?;
     let (step, ty) = match tp {
         ExprType::ColumnRef => {
             let offset = usize::try_from(ordered_int(node.value)?).ok();
             let column = offset.and_then(|offset| Some((offset, schema.columns.get(offset)?)));
             let (offset, column) =
-                column.ok_or_else(|| Error::Invalid("an expression reads no column".into()))?;
+                column.ok_or_else(|| Error::Invalid("column reference is out of range".into()))?;
             (Step::Column(offset), column.ty.map_err(unsupported)?)
         }
         ExprType::Null => {
@@ -242,7 +246,7 @@ fn leaf<'p>(node: &Node<'p>, schema: &Schema) -> Result<(Step<'p>, Type)> {
         }
         ExprType::Float32 | ExprType::Float64 => {
             let value = row::real(&number(node.value)?)
-                .map_err(|error| Error::Invalid(format!("a constant does not read: {error}")))?;
+                .map_err(|error| Error::Invalid(format!("cannot decode constant: {error}")))?;
             (Step::Constant(Vector::Real(Items::of(vec![value]))), Type::Real)
         }
         ExprType::String | ExprType::Bytes => {
@@ -251,7 +255,7 @@ fn leaf<'p>(node: &Node<'p>, schema: &Schema) -> Result<(Step<'p>, Type)> {
         }
         _ => {
             let name = tp.as_str_name();
-            return Err(Error::Unsupported(format!("an expression of type {name}")));
+            return Err(Error::Unsupported(format!("expression type {name}")));
         }
     };
     let is_unsigned = node.field_type.1.map_or(ty == Type::Uint, value::is_unsigned);
@@ -259,11 +263,11 @@ fn leaf<'p>(node: &Node<'p>, schema: &Schema) -> Result<(Step<'p>, Type)> {
 }
 
 fn number(value: &[u8]) -> Result<[u8; 8]> {
-    let invalid = |_| Error::Invalid("a number in an expression has not eight bytes".into());
+    let invalid = |_| Error::Invalid("numeric value in expression is not 8 bytes long".into());
     value.try_into().map_err(invalid)
 }
 
-/// A signed integer whose sign bit is turned.
+/// Decodes a memcomparable signed integer (big-endian, sign bit flipped).
 fn ordered_int(value: &[u8]) -> Result<i64> {
     Ok(i64::from_be_bytes(number(value)?) ^ i64::MIN)
 }

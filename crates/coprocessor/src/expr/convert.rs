@@ -1,7 +1,8 @@
-//! Values become those of another kind, as MySQL does it unasked.
+//! Implicit type conversions, following MySQL's rules.
 //!
-//! A SQL layer without casts sends an integer to a function for floating point numbers, and a text where a number
-//! belongs. The number that a text begins with counts, and what follows it is worth a warning.
+//! A SQL layer that does not insert casts may pass an integer to a floating-point function, or a
+//! string where a number is expected. A string converts to its numeric prefix, and any trailing
+//! characters raise a truncation warning.
 
 use std::borrow::Cow;
 
@@ -10,10 +11,10 @@ use super::vector::{Items, Vector};
 use crate::context::Context;
 use crate::value::{Kind, Type};
 
-/// The values as ones of kind `to`.
+/// Converts the values to kind `to`.
 ///
 /// # Errors
-/// If a text is no number, and the statement is one that fails of it.
+/// Fails if a string is not a valid number and the statement treats truncation as an error.
 pub(super) fn convert<'a>(
     vector: Vector<'a>,
     from: Type,
@@ -29,14 +30,15 @@ pub(super) fn convert<'a>(
     told.map(|()| converted)
 }
 
-/// Like [`convert`]; `None` if there is something to warn of.
+/// Like [`convert`], but returns `None` if the conversion would raise a warning.
 pub(super) fn convert_exactly<'a>(vector: &Vector<'a>, from: Type, to: Kind) -> Option<Vector<'a>> {
     let mut is_exact = true;
     let converted = convert_noting(vector.clone(), from, to, &mut |_, _, _| is_exact = false);
     is_exact.then_some(converted)
 }
 
-/// Gets the number of a value that is not quite a number, the type of that number, and the text.
+/// A callback for truncated conversions. Receives the row index, the name of the target type, and
+/// the source string.
 type Note<'n> = dyn FnMut(usize, &str, &[u8]) + 'n;
 
 fn convert_noting<'a>(vector: Vector<'a>, from: Type, to: Kind, note: &mut Note<'_>) -> Vector<'a> {
@@ -74,7 +76,8 @@ fn text<'a>(text: String) -> Cow<'a, [u8]> {
     Cow::Owned(text.into_bytes())
 }
 
-/// `number` gives the number that a text stands for, and whether it is all of it.
+/// Parses strings as numbers. `number` returns the parsed value and whether the conversion was
+/// exact.
 fn parse<'a, T: Clone + Default>(
     texts: Items<'a, Cow<'a, [u8]>>,
     number: impl Fn(&[u8]) -> (T, bool),
@@ -92,7 +95,7 @@ fn parse<'a, T: Clone + Default>(
     Items { values: Cow::Owned(values), nulls: texts.nulls }
 }
 
-/// Halves are rounded away from zero.
+/// Rounds to the nearest integer, with ties away from zero.
 fn rounded(value: f64) -> i64 {
     value.round() as i64
 }
@@ -109,7 +112,7 @@ fn int_of_text(text: &[u8]) -> (i64, bool) {
         let value: f64 = number.parse().unwrap_or(0.0);
         return (rounded(value), is_all && value.abs() < -(i64::MIN as f64));
     }
-    // A floating point number would lose digits.
+    // Parse as an integer, because going through `f64` would lose precision.
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = whole.trim_start_matches(['+', '-']);
     let up = i128::from(fraction.as_bytes().first().is_some_and(|digit| b'5' <= *digit));
@@ -122,7 +125,8 @@ fn int_of_text(text: &[u8]) -> (i64, bool) {
     }
 }
 
-/// The number that a text begins with, and whether that is all of it but for spaces around. No text at all is zero.
+/// Returns the numeric prefix of `text`, and whether it spans the whole string apart from
+/// surrounding whitespace. An empty string is a valid zero.
 fn leading_number(text: &[u8]) -> (&str, bool) {
     let text = text.trim_ascii();
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -149,7 +153,8 @@ fn leading_number(text: &[u8]) -> (&str, bool) {
     (str::from_utf8(&text[..end]).unwrap_or("0"), end == text.len())
 }
 
-/// As few digits as tell the number from its neighbours, with an exponent where MySQL writes one.
+/// Formats a float with the fewest digits that round-trip, using exponent notation where MySQL
+/// does.
 fn text_of_real(value: f64) -> String {
     const PLAIN: std::ops::Range<f64> = 1e-15..1e15;
     if value == 0.0 {
@@ -194,7 +199,7 @@ mod tests {
             ("1e", 1.0, 1),
             ("1e+x", 1.0, 1),
             ("1.2.3", 1.2, 1),
-            // The nearest number there is.
+            // Out-of-range values saturate.
             ("1e999", f64::MAX, i64::MAX),
         ] {
             assert_eq!(real_of_text(text.as_bytes()), (real, false), "{text:?}");

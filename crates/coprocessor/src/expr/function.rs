@@ -1,10 +1,10 @@
-//! Which signature means which function of which kind of values.
+//! Maps `tipb::ScalarFuncSig` signatures to functions and operand kinds.
 
 use proto::tipb::ScalarFuncSig;
 
 use crate::value::{Kind, Type};
 
-/// What is computed, whatever the kind of values.
+/// A scalar function, independent of its operand kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Function {
     Compare(Comparison),
@@ -24,7 +24,7 @@ pub(crate) enum Function {
     Strcmp,
 }
 
-/// How two values have to be to each other.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
     Lt,
@@ -35,7 +35,7 @@ pub(crate) enum Comparison {
     Ne,
 }
 
-/// For which rows an operand counts, given another one that is known by then.
+/// The condition that an earlier operand must meet in a row for the next operand to be evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum When {
     True,
@@ -44,7 +44,7 @@ pub(crate) enum When {
     Null,
 }
 
-/// The function that a signature means, and the kind of values that it is for.
+/// Returns the function and operand kind of a signature, or `None` if it is unsupported.
 pub(crate) fn of_signature(signature: ScalarFuncSig) -> Option<(Function, Kind)> {
     use Comparison::{Eq, Ge, Gt, Le, Lt, Ne};
     use Function::*;
@@ -107,7 +107,7 @@ pub(crate) fn of_signature(signature: ScalarFuncSig) -> Option<(Function, Kind)>
 }
 
 impl Function {
-    /// Whether the function may have so many operands.
+    /// Returns whether the function accepts this number of operands.
     pub(crate) fn takes(self, operands: usize) -> bool {
         match self {
             Function::Negate | Function::Not | Function::IsNull | Function::Length => operands == 1,
@@ -117,12 +117,13 @@ impl Function {
         }
     }
 
-    /// The kind of the `nth` operand of a function for `kind`.
+    /// Returns the expected kind of the `nth` operand, for a signature of the given `kind`.
     pub(crate) fn operand(self, nth: usize, kind: Kind) -> Kind {
         if self == Function::If && nth == 0 { Kind::Int } else { kind }
     }
 
-    /// What comes out of it for `kind`, given the types of its first operands.
+    /// Returns the result type, given the signature's `kind` and the types of the first two
+    /// operands.
     pub(crate) fn result(self, kind: Kind, operands: [Type; 2]) -> Type {
         match self {
             Function::Plus | Function::Minus | Function::Multiply => {
@@ -135,14 +136,15 @@ impl Function {
         }
     }
 
-    /// Whether it may come to an error or to a warning.
+    /// Returns whether the function can raise an error or a warning.
     pub(crate) fn can_fail(self) -> bool {
         use Function::{Divide, Minus, Multiply, Negate, Plus};
         matches!(self, Plus | Minus | Multiply | Divide | Negate)
     }
 
-    /// For which rows the `nth` operand counts: what the operand so many places before it has to be. If it is another
-    /// one, an error or a warning of this one never happened.
+    /// Returns the short-circuit guard of the `nth` operand: the stack depth of an earlier result,
+    /// and the condition that it must meet. In rows that do not meet the condition, the operand
+    /// must not raise errors or warnings.
     pub(crate) fn counts_when(self, nth: usize) -> Option<(usize, When)> {
         match (self, nth) {
             (Function::And, 1) => Some((0, When::NotFalse)),
@@ -150,7 +152,7 @@ impl Function {
             (Function::If, 1) => Some((0, When::True)),
             (Function::If, 2) => Some((1, When::NotTrue)),
             (Function::IfNull, 1) => Some((0, When::Null)),
-            // What is beneath is whether an earlier one was it.
+            // The top of the stack records whether an earlier list member matched.
             (Function::In, 1..) => Some((0, When::NotTrue)),
             _ => None,
         }

@@ -1,4 +1,4 @@
-//! The constants of `IN (...)`, of which there may be a hundred thousand.
+//! A hash set for the constants of `IN (...)`, since a list can have 100,000 of them.
 
 use std::borrow::Cow;
 
@@ -8,22 +8,22 @@ use super::arithmetic::wide;
 use super::vector::{Items, Vector};
 use crate::value::{Kind, Type};
 
-/// What a value may be.
+/// The constant members of an `IN` list.
 #[derive(Debug)]
 pub(super) struct List<'p> {
-    /// The type of what is looked up.
+    /// The type of the value being looked up.
     probe: Type,
     values: Values<'p>,
     has_null: bool,
-    /// Whether there is any constant, also one that nothing of the probe's type can be.
+    /// Whether any constant was added, including one that is out of range for the probe type.
     has_any: bool,
 }
 
 #[derive(Debug)]
 enum Values<'p> {
-    /// As what is looked up would have them.
+    /// Integers, converted to the probe type.
     Int(FxHashSet<i64>),
-    /// The bits of the numbers.
+    /// Floats, stored as their bit patterns.
     Real(FxHashSet<u64>),
     Bytes(FxHashSet<Cow<'p, [u8]>>),
 }
@@ -42,14 +42,15 @@ impl<'p> List<'p> {
         !self.has_any
     }
 
-    /// Adds constants of the kind that is looked up.
+    /// Adds constants, which must have the same kind as the probe.
     pub(super) fn add(&mut self, constants: Vector<'p>, ty: Type) {
         self.has_any = true;
         match (&mut self.values, constants) {
             (Values::Int(values), Vector::Int(items)) => {
                 for item in items.iter() {
                     self.has_null |= item.is_none();
-                    // One that the other type lacks can't be met.
+                    // Skip a constant that is out of range for the probe type, since it can never
+                    // match.
                     values.extend(item.and_then(|item| as_probe(*item, ty, self.probe)));
                 }
             }
@@ -61,11 +62,12 @@ impl<'p> List<'p> {
                 self.has_null |= items.iter().any(|item| item.is_none());
                 values.extend(items.iter().flatten().cloned());
             }
-            (_, other) => unreachable!("{other:?} was converted to the kind of the list"),
+            (_, other) => unreachable!("constant does not match the kind of the IN list: {other:?}"),
         }
     }
 
-    /// Whether each value is one of the constants; NULL if only a NULL among them could be it.
+    /// Returns whether each value is in the list. The result is NULL if the value is NULL, or if
+    /// there is no match and the list contains NULL.
     pub(super) fn find<'a>(&self, probes: &Vector<'_>) -> Items<'a, i64> {
         match (&self.values, probes) {
             (Values::Int(values), Vector::Int(probes)) => {
@@ -77,7 +79,7 @@ impl<'p> List<'p> {
             (Values::Bytes(values), Vector::Bytes(probes)) => {
                 self.look_up(probes, |probe| values.contains(&**probe))
             }
-            (_, other) => unreachable!("{other:?} was converted to the kind of the list"),
+            (_, other) => unreachable!("probe does not match the kind of the IN list: {other:?}"),
         }
     }
 
@@ -92,7 +94,7 @@ impl<'p> List<'p> {
     }
 }
 
-/// An integer as one of type `probe`, if there is such a one.
+/// Converts an integer to type `probe`. Returns `None` if it is out of range.
 fn as_probe(item: i64, ty: Type, probe: Type) -> Option<i64> {
     let item = wide(item, ty);
     if probe == Type::Uint {
@@ -102,7 +104,7 @@ fn as_probe(item: i64, ty: Type, probe: Type) -> Option<i64> {
     }
 }
 
-/// Both zeros are one number.
+/// Returns the bit pattern of a float, normalising -0.0 to 0.0.
 fn bits(value: f64) -> u64 {
     (value + 0.0).to_bits()
 }

@@ -1,12 +1,12 @@
-//! Expressions: compiled once, then computed for whole batches.
+//! Vectorised expression evaluation.
 //!
-//! A [`Program`] is a list of steps over a stack of [`Vector`]s, each with a value for every row that is looked at.
-//! What a signature means stands in [`function`], how it is computed in [`arithmetic`], [`compare`], [`convert`] and
-//! [`list`].
+//! An expression is compiled once into a [`Program`], a list of steps over a stack of [`Vector`]s.
+//! Each vector holds one value per active row. [`function`] maps signatures to functions, which are
+//! implemented in [`arithmetic`], [`compare`], [`convert`] and [`list`].
 //!
-//! SQL computes an operand only for rows where it counts: `b <> 0 AND a / b > 2` never divides by zero. An operand that
-//! can fail is therefore computed for those rows alone ([`Step::Only`]). All others are computed for every row, which
-//! is quicker than to pick rows.
+//! SQL evaluation short-circuits, so `b <> 0 AND a / b > 2` never divides by zero. An operand that
+//! can fail is therefore evaluated only for the rows that need it (see [`Step::Narrow`]). Other
+//! operands are evaluated for all rows, which is faster than selecting a subset.
 
 mod arithmetic;
 mod compare;
@@ -37,64 +37,69 @@ pub(crate) use vector::{Items, Vector};
 pub(crate) struct Program<'p> {
     steps: Vec<Step<'p>>,
     ty: Type,
-    /// The columns that it reads, ascending.
+    /// The offsets of the columns that the expression reads, ascending.
     columns: Vec<usize>,
 }
 
 #[derive(Debug)]
 enum Step<'p> {
-    /// Puts a column on the stack.
+    /// Pushes a column.
     Column(usize),
-    /// Puts a value on the stack, for every row the same. A vector of one.
+    /// Pushes a constant, repeated for every active row. The constant is stored as a one-element
+    /// vector.
     Constant(Vector<'p>),
-    /// Makes values of type `0` on top of the stack ones of kind `1`.
+    /// Converts the top of the stack from the given type to the given kind.
     Convert(Type, Kind),
-    /// Takes operands from the stack and puts the result there. The types are those of the first two.
+    /// Pops the function's operands and pushes its result. Carries the types of the first two
+    /// operands.
     Call(Function, [Type; 2]),
-    /// Looks for a value in a list. On top of the stack is whether it was found before, beneath what is looked for.
+    /// Probes the constants of an `IN` list. The top of the stack holds the match result so far,
+    /// and the value to look up is below it.
     Find(List<'p>),
-    /// The same with a list of one, which lies on top of them.
+    /// Like `Find`, but compares with a single computed list member, which is on top of those two
+    /// vectors.
     Match([Type; 2]),
-    /// Takes away what lies under the top of the stack.
+    /// Removes the vector just below the top of the stack.
     Nip,
-    /// From here on, only those rows are looked at where the vector `0` places under the top is as it says.
+    /// Narrows the active rows to those for which the vector at the given stack depth meets the
+    /// condition.
     Only(usize, When),
-    /// All rows are looked at again that were before the last [`Step::Only`].
+    /// Restores the rows that were active before the matching [`Step::Narrow`].
     Everywhere,
-    /// Nothing: an operand turned out not to need a [`Step::Only`].
+    /// Does nothing. Fills the slot of a `Narrow` or `Find` step that turned out to be unnecessary.
     Pass,
 }
 
-/// A row that can't be computed.
+/// An evaluation error for a specific row.
 #[derive(Debug)]
 pub(crate) struct Fault {
-    /// Its place in the batch.
+    /// The position of the failing row in the batch.
     pub(crate) place: usize,
     pub(crate) error: Error,
 }
 
 impl From<Error> for Fault {
-    /// An error that is about all rows.
+    /// Converts an error that applies to the whole batch by attributing it to position 0.
     fn from(error: Error) -> Fault {
         Fault { place: 0, error }
     }
 }
 
-/// How many steps are made before the allowance is asked again.
+/// The number of steps between budget checks.
 const STEPS_AT_ONCE: usize = 256;
 
 impl<'p> Program<'p> {
-    /// What comes out.
+    /// Returns the result type.
     pub(crate) fn ty(&self) -> Type {
         self.ty
     }
 
-    /// The columns that have to be loaded, ascending.
+    /// Returns the columns that must be loaded before evaluation, in ascending order.
     pub(crate) fn columns(&self) -> &[usize] {
         &self.columns
     }
 
-    /// The value, if it is the same for every row: a vector of one.
+    /// Returns the value as a one-element vector if the expression is a constant.
     pub(crate) fn constant(&self) -> Option<&Vector<'p>> {
         match &self.steps[..] {
             [Step::Constant(constant)] => Some(constant),
@@ -102,10 +107,11 @@ impl<'p> Program<'p> {
         }
     }
 
-    /// Computes the expression for the selected rows of a batch.
+    /// Evaluates the expression over the selected rows of a batch.
     ///
     /// # Errors
-    /// The first row, or nearly so, that can't be computed. Those before it may be, or fail in another way.
+    /// Returns the first failing row of the first failing step. Earlier rows may still fail in a
+    /// later step when they are retried.
     pub(crate) fn run<'a>(
         &'a self,
         batch: &'a Batch,
@@ -155,7 +161,7 @@ impl<'p> Program<'p> {
                 }
                 Step::Everywhere => {
                     let (all, these) =
-                        before_only.pop().expect("there was a step to take rows out");
+                        before_only.pop().expect("Restore step must follow a Narrow step");
                     stack.spread(&these, all.len());
                     places = all;
                 }
@@ -166,7 +172,8 @@ impl<'p> Program<'p> {
     }
 }
 
-/// Vectors of one length, but for those that lie under a [`Step::Only`].
+/// The evaluation stack. All vectors have one value per active row, except those pushed before a
+/// [`Step::Narrow`] that is still in effect.
 struct Stack<'a>(Vec<Vector<'a>>);
 
 impl<'a> Stack<'a> {
@@ -175,10 +182,10 @@ impl<'a> Stack<'a> {
     }
 
     fn pop(&mut self) -> Vector<'a> {
-        self.0.pop().expect("a compiled step finds its operands")
+        self.0.pop().expect("expression stack underflow")
     }
 
-    /// The vector that is `depth` places under the top.
+    /// Returns the vector `depth` entries below the top.
     fn under(&self, depth: usize) -> &Vector<'a> {
         &self.0[self.0.len() - 1 - depth]
     }
@@ -190,21 +197,21 @@ impl<'a> Stack<'a> {
 }
 
 impl When {
-    /// The rows for which the vector is as it says.
+    /// Returns the indices of the values in `vector` that meet the condition.
     fn rows(self, vector: &Vector<'_>) -> Vec<u32> {
         let is_so = |nth: &usize| match (self, vector) {
             (When::Null, vector) => vector.is_null(*nth),
             (When::True, Vector::Int(truth)) => truth.get(*nth).is_some_and(|truth| *truth != 0),
             (When::NotTrue, Vector::Int(truth)) => truth.get(*nth).is_none_or(|truth| *truth == 0),
             (When::NotFalse, Vector::Int(truth)) => truth.get(*nth).is_none_or(|truth| *truth != 0),
-            _ => unreachable!("conditions are integers"),
+            _ => unreachable!("condition must be an integer vector"),
         };
         (0..vector.len()).filter(is_so).map(|nth| nth as u32).collect()
     }
 }
 
 impl<'p> Vector<'p> {
-    /// The only value of the vector, `len` times.
+    /// Repeats the value of a one-element vector `len` times.
     fn repeat(&self, len: usize) -> Vector<'_> {
         fn repeat<'a, T: Clone>(value: T, nulls: &[bool], len: usize) -> Items<'a, T> {
             let nulls = if nulls.is_empty() { Vec::new() } else { vec![nulls[0]; len] };
@@ -230,8 +237,8 @@ fn equal<'a>(a: &Vector<'a>, b: &Vector<'a>, types: [Type; 2]) -> Items<'a, i64>
     }
 }
 
-/// Computes a function of what lies on top of the stack. A fault names the row by its number among those that are
-/// looked at.
+/// Pops the operands of `function` and evaluates it. The position in a returned error is an index
+/// into the active rows, not the batch.
 fn call<'a>(
     function: Function,
     types: [Type; 2],
@@ -302,7 +309,8 @@ fn call<'a>(
     })
 }
 
-/// The compiler converts operands to what the function of their signature takes.
+/// Panics on an operand of the wrong kind. This is unreachable, because the compiler converts
+/// operands to match the signature.
 fn mismatch(function: Function) -> ! {
-    unreachable!("{function:?} was compiled for operands of another kind")
+    unreachable!("operand kind does not match the compiled signature of {function:?}")
 }

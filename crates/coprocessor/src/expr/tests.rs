@@ -1,4 +1,4 @@
-//! Functions with the values at which MySQL's rules part from those of the machine.
+//! Tests scalar functions on the edge cases where MySQL semantics differ from native arithmetic.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::rows::{RowSource, Schema};
 
 const MAX: i64 = i64::MAX;
 const MIN: i64 = i64::MIN;
-/// Texts that are no numbers are worth a warning, as in every SELECT.
+/// The settings of a SELECT statement, in which truncation is a warning.
 const SELECT: Settings = Settings { flags: 2, sql_mode: 0, warnings: None };
 
 fn leaf(tp: ExprType, val: impl AsRef<[u8]>) -> Expr {
@@ -52,7 +52,7 @@ fn call<const N: usize>(signature: Sig, operands: [Expr; N]) -> Expr {
     }
 }
 
-/// What an expression comes to: a value or MySQL's number of an error; and how many warnings there are.
+/// Evaluates an expression. Returns its value or MySQL error code, and the warning count.
 fn run(expression: &Expr, settings: Settings) -> (Result<Datum<'static>, i32>, i64) {
     let mut allowance = Unlimited;
     let mut cx = Context::new(&mut allowance, settings);
@@ -104,7 +104,7 @@ fn integers_are_compared_as_what_they_mean() {
         assert_eq!(value(call(Sig::NeInt, [less.clone(), more.clone()])), truth(true));
         assert_eq!(value(call(Sig::InInt, [less, more])), truth(false));
     }
-    // Their bits are equal.
+    // These values have the same bit pattern but are not equal.
     assert_eq!(value(call(Sig::EqInt, [int(-1), uint(u64::MAX)])), truth(false));
     assert_eq!(value(call(Sig::LeInt, [int(7), uint(7)])), truth(true));
     assert_eq!(value(call(Sig::LtInt, [null(), int(1)])), Ok(Null));
@@ -147,7 +147,7 @@ fn a_result_that_does_not_fit_is_an_error() {
     assert_eq!(value(call(Sig::MinusInt, [int(5), uint(5)])), uint_of(0));
     assert_eq!(value(call(Sig::MinusInt, [uint(0), int(MIN)])), uint_of(1 << 63));
     assert_eq!(value(call(Sig::UnaryMinusInt, [uint(1 << 63)])), Ok(Datum::Int(MIN)));
-    assert_eq!(value(call(Sig::MinusInt, [null(), uint(1)])), Ok(Null), "nothing minus one");
+    assert_eq!(value(call(Sig::MinusInt, [null(), uint(1)])), Ok(Null), "NULL - 1 must be NULL");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn an_operand_that_does_not_count_neither_fails_nor_warns() {
     }
     assert_eq!(value(call(Sig::LogicalAnd, [null(), fails()])), Err(1690));
     assert_eq!(value(call(Sig::IfNullInt, [null(), fails()])), Err(1690));
-    // What stands before the match is looked at.
+    // List members before the match are still evaluated.
     assert_eq!(value(call(Sig::InInt, [int(5), fails(), int(5)])), Err(1690));
     let nested = call(Sig::LogicalOr, [int(0), call(Sig::LogicalAnd, [int(0), fails()])]);
     assert_eq!(run(&nested, SELECT), (truth(false), 0));
@@ -242,7 +242,7 @@ fn a_list_may_have_null_and_members_that_are_computed() {
         (call(Sig::InInt, [int(2), int(1), null(), int(2)]), truth(true)),
         (call(Sig::InInt, [int(3), int(1), null()]), Ok(Null)),
         (call(Sig::InInt, [null(), int(1)]), Ok(Null)),
-        // No signed integer is that large, and NULL is still none that is known.
+        // The constant is out of range for a signed probe, but a NULL probe must still yield NULL.
         (call(Sig::InInt, [null(), uint(u64::MAX)]), Ok(Null)),
         (call(Sig::InInt, [int(2), two(), int(9)]), truth(true)),
         (call(Sig::InInt, [int(9), two(), int(9)]), truth(true)),
@@ -273,7 +273,7 @@ fn operands_of_another_kind_are_converted() {
 
 #[test]
 fn the_type_that_a_plan_gives_a_result_says_how_it_is_read_on() {
-    // IF(1, 1, 18446744073709551615) is signed for TinySQL.
+    // TinySQL declares IF(1, 1, 18446744073709551615) as signed.
     let mut choice = call(Sig::IfInt, [int(0), int(1), uint(u64::MAX)]);
     choice.field_type = Some(FieldType { tp: Some(8), flag: Some(128), ..FieldType::default() });
     assert_eq!(value(call(Sig::GtInt, [choice.clone(), int(0)])), truth(false));
@@ -284,7 +284,7 @@ fn the_type_that_a_plan_gives_a_result_says_how_it_is_read_on() {
 #[test]
 fn conditions_nest_as_deep_as_people_write_them_and_no_deeper() {
     let encode = |depth: usize| {
-        // From the inside: a message this deep is more than the generated types can take.
+        // Encode from the inside out, because the generated types cannot handle this much nesting.
         let mut encoded = int(1).encode_to_vec();
         for _ in 0..depth {
             let not = call(Sig::UnaryNotInt, []);

@@ -1,11 +1,11 @@
-//! What steps of an expression pass on: a value for each row.
+//! Vectors, which hold the intermediate results of expression evaluation.
 
 use std::borrow::Cow;
 
 use crate::batch::Places;
 use crate::column::{Column, Values};
 
-/// Values of one kind, one for each row that is looked at. Those of a column are borrowed from it where they can be.
+/// One value per active row, all of the same kind. Borrows from the source column where possible.
 #[derive(Clone, Debug)]
 pub(crate) enum Vector<'a> {
     Int(Items<'a, i64>),
@@ -13,16 +13,16 @@ pub(crate) enum Vector<'a> {
     Bytes(Items<'a, Cow<'a, [u8]>>),
 }
 
-/// Values of a Rust type, some of which may be NULL.
+/// A typed vector of nullable values.
 #[derive(Clone, Debug)]
 pub(crate) struct Items<'a, T: Clone> {
-    /// For NULL something stands in.
+    /// The values. NULL rows hold a placeholder.
     pub(crate) values: Cow<'a, [T]>,
-    /// Which are NULL. Those past its end are not, so that mostly there is nothing in it.
+    /// The NULL flag of each row. Rows past the end are not NULL, so this is usually empty.
     pub(crate) nulls: Cow<'a, [bool]>,
 }
 
-/// Does the same whatever kind of values a vector has.
+/// Evaluates `$body` on the items of a vector of any kind.
 macro_rules! for_items {
     ($vector:expr, $items:ident => $body:expr) => {
         match $vector {
@@ -33,7 +33,7 @@ macro_rules! for_items {
     };
 }
 
-/// Makes the same of a vector as of its items.
+/// Maps the items of a vector with `$body`, preserving the vector's kind.
 macro_rules! map_items {
     ($vector:expr, $items:ident => $body:expr) => {
         match $vector {
@@ -45,7 +45,7 @@ macro_rules! map_items {
 }
 
 impl<'a, T: Clone> Items<'a, T> {
-    /// Values of which none is NULL.
+    /// Creates a vector without NULLs.
     pub(crate) fn of(values: Vec<T>) -> Items<'a, T> {
         Items { values: Cow::Owned(values), nulls: Cow::Borrowed(&[]) }
     }
@@ -59,7 +59,7 @@ impl<'a, T: Clone> Items<'a, T> {
         self.nulls.get(at).is_some_and(|is_null| *is_null)
     }
 
-    /// The value at a place, unless it is NULL.
+    /// Returns the value at index `at`, or `None` if it is NULL.
     #[inline]
     pub(crate) fn get(&self, at: usize) -> Option<&T> {
         if self.is_null(at) { None } else { Some(&self.values[at]) }
@@ -83,7 +83,8 @@ impl<'a, T: Clone + Default> Items<'a, T> {
         Items { values: Cow::Owned(values), nulls: Cow::Owned(nulls) }
     }
 
-    /// Moves the values to `places` among `len`, of which the others are nobody's concern.
+    /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
+    /// placeholders.
     fn spread(self, places: &[u32], len: usize) -> Items<'a, T> {
         let mut values = vec![T::default(); len];
         let mut nulls = Vec::new();
@@ -99,7 +100,7 @@ impl<'a, T: Clone + Default> Items<'a, T> {
 }
 
 impl<'a> Vector<'a> {
-    /// The values of a column at `places`.
+    /// Gathers the values of a column at `positions`.
     pub(crate) fn of_column(column: &'a Column, places: &Places<'_>) -> Vector<'a> {
         match column.values() {
             Values::Int(values) => Vector::Int(items(values, column.nulls(), places)),
@@ -120,21 +121,22 @@ impl<'a> Vector<'a> {
         for_items!(self, items => items.is_null(at))
     }
 
-    /// Which values are NULL. Those past its end are not.
+    /// Returns the NULL flag of each row. Rows past the end of the slice are not NULL.
     pub(crate) fn nulls(&self) -> &[bool] {
         for_items!(self, items => &items.nulls)
     }
 
-    /// Moves the values to `places` among `len`, of which the others are nobody's concern.
+    /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
+    /// placeholders.
     pub(crate) fn spread(self, places: &[u32], len: usize) -> Vector<'a> {
         map_items!(self, items => items.spread(places, len))
     }
 
-    /// The values, which are integers.
+    /// Unwraps an integer vector. Panics on any other kind.
     pub(crate) fn into_ints(self) -> Items<'a, i64> {
         match self {
             Vector::Int(items) => items,
-            other => unreachable!("an expression was compiled to integers and came to {other:?}"),
+            other => unreachable!("expected an integer vector, got {other:?}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! From the executors of a plan to ones that run.
+//! Builds runnable executors from the encoded executors of a DAG request.
 
 use std::rc::Rc;
 
@@ -19,14 +19,14 @@ use crate::rows::{ColumnInfo, RowSource, Schema};
 use crate::value::{Kind, Type};
 use crate::{Direction, Error, Result};
 
-/// The plan, ready to run over `ranges`.
+/// Builds the scan over `ranges` and the chain of executors that follows it.
 pub(super) fn build<'p, 'r>(
     request: Request<'p>,
     ranges: &'r [KeyRange],
     cx: &mut Context<'_>,
 ) -> Result<(Scan<'r>, Chain<'p>)> {
     let Some((first, others)) = request.executors.split_first() else {
-        return Err(Error::Invalid("the plan has no executors".into()));
+        return Err(Error::Invalid("plan has no executors".into()));
     };
     let scanned = Scanned::read(first, cx)?;
     let mut builder = Builder::new(scanned.schema.clone());
@@ -36,7 +36,7 @@ pub(super) fn build<'p, 'r>(
     }
     let width = builder.schema.columns.len();
     if let Some(offset) = request.output_offsets.iter().find(|offset| width <= **offset) {
-        let why = format!("the answer is to have column {offset} of rows with {width} columns");
+        let why = format!("output offset {offset} is out of range for rows with {width} columns");
         return Err(Error::Invalid(why));
     }
     let wanted = builder.reads.wanted(&scanned.schema, &request.output_offsets);
@@ -45,7 +45,7 @@ pub(super) fn build<'p, 'r>(
     Ok((scan, Chain::new(builder.executors, Answer::new(request.output_offsets))))
 }
 
-/// What an executor is, and its message.
+/// Returns the type of a `tipb::Executor` and the fields of its type-specific message.
 fn executor<'p>(message: &'p [u8]) -> Result<(ExecType, Fields<'p>)> {
     let (mut tp, mut fields) = (0, Fields::of(message));
     while let Some((tag, field)) = fields.next()? {
@@ -70,14 +70,14 @@ fn executor<'p>(message: &'p [u8]) -> Result<(ExecType, Fields<'p>)> {
             return Ok((tp, Fields::of(field.bytes()?)));
         }
     }
-    Err(Error::Invalid(format!("an executor {} has no message", tp.as_str_name())))
+    Err(Error::Invalid(format!("executor {} is missing its type-specific message", tp.as_str_name())))
 }
 
-/// What the scan reads, and how.
+/// The parsed parameters of a table or index scan.
 struct Scanned {
     schema: Rc<Schema>,
     direction: Direction,
-    /// Whether a range that is one key can have one row only.
+    /// Whether point ranges can be read with a point get. True for tables and unique indexes.
     has_points: bool,
 }
 
@@ -89,7 +89,7 @@ impl Scanned {
             ExecType::TypeIndexScan => true,
             _ => {
                 let name = tp.as_str_name();
-                return Err(Error::Invalid(format!("the plan begins with an executor {name}")));
+                return Err(Error::Invalid(format!("first executor must be a table or index scan, got {name}")));
             }
         };
         let (mut table, mut index, mut columns) = (0, 0, Vec::new());
@@ -108,7 +108,8 @@ impl Scanned {
             }
         }
         let source = if is_index {
-            // The handle lies behind the values of the index. A column of these may be the primary key as well.
+            // Only the last column can be the handle. The others are read from the indexed values,
+            // even if one of them is the primary key.
             let values = columns.len().saturating_sub(1);
             columns[..values].iter_mut().for_each(|column| column.is_handle = false);
             RowSource::Entry { table, index }
@@ -124,9 +125,10 @@ impl Scanned {
     }
 }
 
-/// A `tipb::ColumnInfo`.
+/// Parses a `tipb::ColumnInfo`.
 pub(crate) fn column(message: &[u8]) -> Result<ColumnInfo> {
-    /// The column of the handle in tables whose primary key is not it.
+    /// The id of the hidden handle column (`_tidb_rowid`), used by tables whose primary key is not
+    /// the handle.
     const HANDLE: i64 = -1;
 
     let (mut id, mut tp, mut flag, mut is_handle, mut default) = (0, 0, 0, false, None);
@@ -144,14 +146,15 @@ pub(crate) fn column(message: &[u8]) -> Result<ColumnInfo> {
     if let Some(mut default) = default
         && (datum::take_encoded(&mut default).is_err() || !default.is_empty())
     {
-        return Err(Error::Invalid(format!("the default value of column {id} does not read")));
+        return Err(Error::Invalid(format!("cannot decode the default value of column {id}")));
     }
     let ty = Type::of_column(tp, flag).ok_or(tp);
     let is_handle = is_handle || id == HANDLE;
     Ok(ColumnInfo { ty, id, is_handle, default: default.map(Box::from) })
 }
 
-/// Refuses a table that has a column twice: a row would not be bounded by what is stored.
+/// Rejects a table scan with duplicate column ids, since its output rows would not be bounded by
+/// the stored row size.
 fn check_ids(columns: &[ColumnInfo]) -> Result<()> {
     let ids = || columns.iter().filter(|column| !column.is_handle).map(|column| column.id);
     if ids().is_sorted_by(|a, b| a < b) {
@@ -160,23 +163,23 @@ fn check_ids(columns: &[ColumnInfo]) -> Result<()> {
     let mut ids: Vec<i64> = ids().collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(Error::Invalid(format!("the scan has column {} twice", pair[0]))),
+        Some(pair) => Err(Error::Invalid(format!("duplicate column id {} in table scan", pair[0]))),
         None => Ok(()),
     }
 }
 
-/// What executors read of the rows of the scan.
+/// Tracks which parts of the scanned rows the executors use.
 #[derive(Default)]
 struct Reads {
-    /// The columns that the first executor reads.
+    /// The columns read by the first executor after the scan.
     first: Vec<usize>,
-    /// The columns that any executor reads.
+    /// The columns read by any executor.
     all: Vec<usize>,
-    /// Whether an executor keeps whole rows for those behind it.
+    /// Whether an executor buffers whole scanned rows, as TopN does.
     rows: bool,
-    /// Whether the rows have been replaced by computed ones.
+    /// Whether a projection or aggregation has replaced the scanned rows.
     is_over: bool,
-    /// The limit, if the first executor is one.
+    /// The row limit, if a limit executor directly follows the scan.
     limit: Option<u64>,
 }
 
@@ -189,8 +192,9 @@ impl Reads {
         };
         let (cells, handle) = (reads(false), reads(true));
 
-        // Rows that go on are kept, and columns that are read late are decoded for those that are left. Otherwise what
-        // is read is all that there is to a row.
+        // If the rows are needed downstream, retain them and eagerly decode only the first
+        // executor's columns. The other columns are decoded later, for the surviving rows.
+        // Otherwise, eagerly decode every column that is read and discard the encoded record.
         let goes_on = self.rows || !answered.is_empty();
         let (mut at_once, rows) = match schema.source {
             RowSource::Record { .. } if goes_on => (self.first, true),
@@ -203,9 +207,9 @@ impl Reads {
     }
 }
 
-/// Compiles one executor after the other.
+/// Builds the executors of a plan in order.
 struct Builder<'p> {
-    /// The rows that the next executor gets.
+    /// The input schema of the next executor.
     schema: Rc<Schema>,
     executors: Vec<Box<dyn Executor + 'p>>,
     reads: Reads,
@@ -225,7 +229,7 @@ impl<'p> Builder<'p> {
             ExecType::TypeTopN => Box::new(self.top_n(fields, cx)?),
             ExecType::TypeLimit => Box::new(self.limit(fields)?),
             ExecType::TypeProjection => Box::new(self.projection(fields, cx)?),
-            _ => return Err(Error::Invalid("the plan has a second scan".into())),
+            _ => return Err(Error::Invalid("plan has more than one scan executor".into())),
         };
         self.executors.push(executor);
         Ok(())
@@ -242,7 +246,7 @@ impl<'p> Builder<'p> {
         Ok(program)
     }
 
-    /// Rows of these types follow.
+    /// Switches to a schema of computed columns with the given types, and returns it.
     fn computes(&mut self, types: impl Iterator<Item = Type>) -> Rc<Schema> {
         let columns = types.map(ColumnInfo::computed).collect();
         self.schema = Rc::new(Schema { source: RowSource::Computed, columns });
@@ -312,7 +316,7 @@ impl<'p> Builder<'p> {
             }
         }
         let expression =
-            expression.ok_or_else(|| Error::Invalid("an order has no expression".into()))?;
+            expression.ok_or_else(|| Error::Invalid("order-by item has no expression".into()))?;
         Ok((self.expression(expression, cx)?, order))
     }
 
@@ -336,7 +340,7 @@ impl<'p> Builder<'p> {
         Ok(Aggregation::new(calls, group_by, is_streamed, schema))
     }
 
-    /// A call of an aggregate function.
+    /// Compiles an aggregate function call.
     fn call(&mut self, message: &'p [u8], cx: &mut Context<'_>) -> Result<Call<'p>> {
         let node = Node::read(message)?;
         let tp = ExprType::try_from(node.tp)
@@ -345,7 +349,7 @@ impl<'p> Builder<'p> {
         if node.is_distinct {
             return Err(Error::Unsupported(format!("aggregate function {name} with DISTINCT")));
         }
-        // The sum of years is a floating point number.
+        // Honour the declared result type. For example, the SUM of a YEAR column is a float.
         let (declared, flag) = node.field_type;
         let declared = declared.and_then(|tp| Type::of_column(tp, flag.unwrap_or(0)));
         let is_declared_real = declared == Some(Type::Real);
@@ -362,7 +366,7 @@ impl<'p> Builder<'p> {
         if aggregate.is_count() {
             arguments.retain(|argument| argument.constant().is_none_or(|value| value.is_null(0)));
         } else if arguments.len() != 1 {
-            return Err(Error::Invalid(format!("{name} of {} values", arguments.len())));
+            return Err(Error::Invalid(format!("aggregate function {name} takes 1 argument, got {}", arguments.len())));
         }
         Ok(Call { aggregate, arguments })
     }

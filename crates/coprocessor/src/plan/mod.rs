@@ -1,4 +1,4 @@
-//! Plans: what a client sends, and how its answer comes about.
+//! Parses and executes DAG requests.
 
 mod build;
 pub(crate) mod wire;
@@ -15,15 +15,17 @@ use crate::{Allowance, Error, Result, Source};
 
 use wire::{Field, Fields};
 
-/// Computes an encoded `tipb::DAGRequest` over the rows in `ranges`, and gives an encoded `tipb::SelectResponse`.
+/// Executes an encoded `tipb::DAGRequest` over `ranges` and returns an encoded
+/// `tipb::SelectResponse`.
 ///
-/// The ranges ascend, whatever the direction of the scan, and hold records of one table or entries of one index.
+/// The ranges must be in ascending order, even for a reverse scan. They must cover the records of
+/// one table or the entries of one index.
 ///
-/// What MySQL calls an error, such as a sum that is too large, is an answer: `error` has its number, and there are no
-/// rows.
+/// A MySQL evaluation error, such as an overflowing sum, is returned as a response that has `error`
+/// set and no rows.
 ///
 /// # Errors
-/// Everything that is no matter of the values: see [`Error`].
+/// Returns an [`Error`] for any failure other than an evaluation error.
 pub fn select(
     plan: Bytes,
     ranges: &[KeyRange],
@@ -32,7 +34,7 @@ pub fn select(
 ) -> Result<Vec<u8>> {
     let request = Request::read(&plan)?;
     if ranges.is_empty() || ranges.iter().any(KeyRange::is_empty) {
-        return Err(Error::Invalid("a range has no keys, or there is no range".into()));
+        return Err(Error::Invalid("key ranges are missing, or one of them is empty".into()));
     }
     let mut cx = Context::new(allowance, request.settings);
     match compute(request, ranges, source, &mut cx) {
@@ -57,10 +59,10 @@ fn compute(
     Ok(chain.answer)
 }
 
-/// A `tipb::DAGRequest`, with its executors still encoded.
+/// A `tipb::DAGRequest` whose executors are still encoded.
 ///
-/// Statistics about the run, which it may ask for, are left out: clients do without them. Time zones play no part in
-/// types that are read here.
+/// Requests for execution summaries are ignored, since clients do not depend on them. The time zone
+/// is ignored because no supported type uses it.
 #[derive(Debug, Default)]
 struct Request<'p> {
     executors: Vec<&'p [u8]>,
@@ -83,7 +85,7 @@ impl<'p> Request<'p> {
                         .extend(wire::numbers(packed)?.iter().map(|n| *n as usize));
                 }
                 (6, counts) if counts.flag()? => {
-                    return Err(Error::Unsupported("a count of rows for each range".into()));
+                    return Err(Error::Unsupported("collect_range_counts".into()));
                 }
                 (7, warnings) => request.settings.warnings = Some(warnings.number()?),
                 (8, encoding) => check_encoding(encoding.int()?)?,

@@ -1,23 +1,23 @@
-//! Reads a plan where it lies, field by field.
+//! A zero-copy protobuf reader for plans.
 //!
-//! The generated types would make a tree of it first, which has two drawbacks. They take a hundred messages in each
-//! other and no more, while `a = 1 OR a = 2 OR ...` is a message deeper with each condition. And a node of that tree
-//! takes up many times what it takes on the wire, before anybody has counted it.
+//! The generated types are unsuitable for two reasons. They limit nesting to 100 messages, while
+//! `a = 1 OR a = 2 OR ...` nests one level deeper per condition. They also decode into a tree many
+//! times larger than the wire form, before its memory can be charged to the request's budget.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 use crate::{Error, Result};
 
-/// The fields of a message that are still to be read.
+/// The unread fields of a protobuf message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fields<'p>(&'p [u8]);
 
-/// What a field holds.
+/// The value of a protobuf field.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Field<'p> {
-    /// A number, a truth value or a variant.
+    /// A varint: an integer, a boolean or an enum value.
     Number(u64),
-    /// Bytes, a text or a message.
+    /// Bytes, a string, a nested message or a fixed-width value.
     Bytes(&'p [u8]),
 }
 
@@ -26,7 +26,7 @@ impl<'p> Fields<'p> {
         Fields(message)
     }
 
-    /// The next field, with its tag.
+    /// Returns the tag and value of the next field, or `None` at the end of the message.
     pub(crate) fn next(&mut self) -> Result<Option<(u32, Field<'p>)>> {
         if self.0.is_empty() {
             return Ok(None);
@@ -41,7 +41,7 @@ impl<'p> Fields<'p> {
             WireType::ThirtyTwoBit => Field::Bytes(self.take(4)?),
             WireType::SixtyFourBit => Field::Bytes(self.take(8)?),
             WireType::StartGroup | WireType::EndGroup => {
-                return Err(Error::Invalid("the plan does not decode: it has a group".into()));
+                return Err(Error::Invalid("cannot decode plan: protobuf groups are not supported".into()));
             }
         };
         Ok(Some((tag, field)))
@@ -50,7 +50,7 @@ impl<'p> Fields<'p> {
     fn take(&mut self, len: u64) -> Result<&'p [u8]> {
         let taken = usize::try_from(len).ok().and_then(|len| self.0.split_at_checked(len));
         let (taken, rest) =
-            taken.ok_or_else(|| Error::Invalid("the plan does not decode: it is cut".into()))?;
+            taken.ok_or_else(|| Error::Invalid("cannot decode plan: message is truncated".into()))?;
         self.0 = rest;
         Ok(taken)
     }
@@ -60,11 +60,11 @@ impl<'p> Field<'p> {
     pub(crate) fn number(self) -> Result<u64> {
         match self {
             Field::Number(number) => Ok(number),
-            Field::Bytes(_) => Err(Error::Invalid("the plan has bytes where a number is".into())),
+            Field::Bytes(_) => Err(Error::Invalid("cannot decode plan: expected a varint field, got bytes".into())),
         }
     }
 
-    /// A variant, or a type of MySQL's.
+    /// Returns the field as an `int32`, such as an enum value or a MySQL type code.
     pub(crate) fn int(self) -> Result<i32> {
         self.number().map(|number| number as i32)
     }
@@ -76,20 +76,20 @@ impl<'p> Field<'p> {
     pub(crate) fn bytes(self) -> Result<&'p [u8]> {
         match self {
             Field::Bytes(bytes) => Ok(bytes),
-            Field::Number(_) => Err(Error::Invalid("the plan has a number where bytes are".into())),
+            Field::Number(_) => Err(Error::Invalid("cannot decode plan: expected a bytes field, got a varint".into())),
         }
     }
 }
 
-/// An expression, with its children still encoded.
+/// A `tipb::Expr` node whose children are still encoded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Node<'p> {
-    /// `tipb::ExprType`.
+    /// The `tipb::ExprType` of the node.
     pub(crate) tp: i32,
     pub(crate) value: &'p [u8],
-    /// `tipb::ScalarFuncSig`.
+    /// The `tipb::ScalarFuncSig` of a function call.
     pub(crate) signature: i32,
-    /// MySQL's type of its result, and the flags of that, as far as it says them.
+    /// The MySQL type code and flags of the result, if declared.
     pub(crate) field_type: (Option<i32>, Option<u32>),
     pub(crate) is_distinct: bool,
     message: &'p [u8],
@@ -112,13 +112,13 @@ impl<'p> Node<'p> {
         Ok(node)
     }
 
-    /// What [`next_child`] takes children from.
+    /// Returns a cursor to pass to [`next_child`].
     pub(crate) fn children(&self) -> Fields<'p> {
         Fields::of(self.message)
     }
 }
 
-/// The next child among the fields of an expression.
+/// Returns the next encoded child of an expression, skipping other fields.
 pub(crate) fn next_child<'p>(fields: &mut Fields<'p>) -> Result<Option<&'p [u8]>> {
     while let Some((tag, field)) = fields.next()? {
         if tag == 3 {
@@ -141,7 +141,7 @@ fn field_type(message: &[u8]) -> Result<(Option<i32>, Option<u32>)> {
     Ok((tp, flag))
 }
 
-/// Numbers that lie in one field.
+/// Decodes a packed repeated varint field.
 pub(super) fn numbers(mut packed: &[u8]) -> Result<Vec<u64>> {
     let mut numbers = Vec::new();
     while !packed.is_empty() {
@@ -151,5 +151,5 @@ pub(super) fn numbers(mut packed: &[u8]) -> Result<Vec<u64>> {
 }
 
 fn invalid(error: prost::DecodeError) -> Error {
-    Error::Invalid(format!("the plan does not decode: {error}"))
+    Error::Invalid(format!("cannot decode plan: {error}"))
 }

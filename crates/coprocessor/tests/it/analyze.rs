@@ -1,4 +1,5 @@
-//! Statistics are those that TinySQL computes itself, and cost no more than they may.
+//! Tests that ANALYZE results match TinySQL's own statistics, and that requests stay within their
+//! memory budget.
 
 use coprocessor::{
     Error, Result, Unlimited,
@@ -21,8 +22,8 @@ const TABLE: i64 = 45;
 const INDEX: i64 = 2;
 const ROWS: i64 = 300;
 
-/// The table that the answers of TinySQL are about: `id` (the handle), `a INT`, `b VARCHAR`, `c DOUBLE`,
-/// `u BIGINT UNSIGNED`, with an index over `(a, b)`.
+/// Builds the table from which the TinySQL fixtures were computed: `id` (the handle), `a INT`,
+/// `b VARCHAR`, `c DOUBLE` and `u BIGINT UNSIGNED`, with an index on `(a, b)`.
 fn table() -> Pairs {
     let mut pairs = Pairs::default();
     for number in 0..ROWS {
@@ -151,7 +152,7 @@ fn a_sample_is_drawn_from_all_rows_and_keeps_their_order() {
         let request = about_columns(request.clone());
         let answer = analyze(request, &[records(from)], &mut pairs).unwrap();
         let [column] = &AnalyzeColumnsResp::decode(&answer[..]).unwrap().collectors[..] else {
-            panic!("one column was asked for");
+            panic!("expected exactly one column collector");
         };
         let value = |sampled: &Bytes| match Datum::read(&mut &sampled[..]) {
             Ok(Datum::Int(value)) => value,
@@ -164,10 +165,10 @@ fn a_sample_is_drawn_from_all_rows_and_keeps_their_order() {
     assert!(first.is_sorted_by(|a, b| a < b), "{first:?}");
     for quarter in 0..4 {
         let drawn = first.iter().filter(|value| *value / 2_500 == quarter).count();
-        assert!((60..140).contains(&drawn), "{drawn} of the rows in quarter {quarter}");
+        assert!((60..140).contains(&drawn), "sample is skewed: {drawn} rows from quarter {quarter}");
     }
-    assert_eq!(sample(0), first, "the same request draws the same rows");
-    assert_ne!(sample(-1), first, "another region draws others");
+    assert_eq!(sample(0), first, "the same request must sample the same rows");
+    assert_ne!(sample(-1), first, "a different start key must sample different rows");
 }
 
 #[test]
@@ -185,7 +186,7 @@ fn long_values_are_counted_and_not_sampled() {
         },
         &mut pairs,
     );
-    let [column] = &answer.collectors[..] else { panic!("one column was asked for") };
+    let [column] = &answer.collectors[..] else { panic!("expected exactly one column collector") };
     assert_eq!(column.count, Some(4));
     assert_eq!(column.samples.iter().map(Bytes::len).collect::<Vec<_>>(), [12, 32_767]);
 }
@@ -250,7 +251,7 @@ fn requests_that_make_no_sense_are_refused() {
     let mixed = AnalyzeReq { tp: Some(AnalyzeType::TypeMixed.into()), ..Default::default() };
     let refused = analyze(mixed.encode_to_vec().into(), &[entries()], &mut pairs);
     assert_eq!(refused.unwrap_err().to_string(), "analyze type TypeMixed is not supported");
-    // An index has two columns and the handle behind them.
+    // The keys hold only three datums: two indexed columns and the handle.
     let refused = analyze(about_index(index(1, 4, 1)), &[entries()], &mut pairs);
     assert!(matches!(refused, Err(Error::Corrupt { .. })), "{refused:?}");
 }
@@ -276,7 +277,7 @@ fn memory_is_asked_for_before_it_is_taken() {
         let refused = analyze(request, &[range], &mut pairs);
         assert!(matches!(refused, Err(Error::GivenUp(_))), "{refused:?}");
     }
-    // Rows of which everything is kept.
+    // An unlimited sample size retains every row, which exceeds the budget.
     for handle in 0..100 {
         let row = RowWriter::new().bytes(2, &[handle as u8; 30_000]).finish();
         pairs.all.insert(key::record_key(TABLE, handle), row);

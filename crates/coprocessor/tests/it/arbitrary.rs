@@ -1,7 +1,9 @@
-//! Whatever bytes arrive, reading them ends with a value or an error, and a value is the same whichever way it is read.
+//! Fuzzes the decoders. Any input must yield a value or an error, and different ways of decoding it
+//! must agree.
 //!
-//! Good encodings are damaged a little: then reading gets far before it meets the damage.
-//! `COPROCESSOR_ARBITRARY_INPUTS` says how many inputs there are in all; the usual number takes seconds.
+//! Inputs are lightly mutated valid encodings, so that decoding gets deep into the input before it
+//! hits the corruption. `COPROCESSOR_ARBITRARY_INPUTS` sets the total number of inputs. The default
+//! runs in seconds.
 
 use coprocessor::codec::{
     datum::{self, Datum},
@@ -14,10 +16,10 @@ use crate::codec::{in_key, in_value};
 
 mod requests;
 
-/// Reads bytes, and must not panic.
+/// A decoder under test. It must not panic on any input.
 type Reader = dyn Fn(&[u8]);
 
-/// Something that reads bytes, and good ones for it.
+/// A fuzz target: a decoder and its valid seed inputs.
 struct Target {
     name: &'static str,
     seeds: Vec<Vec<u8>>,
@@ -90,13 +92,13 @@ fn read_row(value: &[u8]) {
     let mut near = 0;
     for id in [0, 1, 2, 3, 6, 256, 300, 301] {
         let cell = row.cell(id);
-        // With ids that are out of order, or there twice, it depends on where the search begins.
+        // If the column ids are unsorted or duplicated, the result can depend on the hint.
         let again = row.cell_near(id, &mut near);
         if let Ok(Cell::Raw(raw)) = again {
             let _ = (row::int(raw), row::uint(raw), row::real(raw));
             assert!(raw.len() <= value.len());
         }
-        // NaN does not equal itself.
+        // Skip NaN, which does not compare equal to itself.
         let is_nan = matches!(cell, Ok(Cell::Datum(Datum::Real(value))) if value.is_nan());
         if value.first() != Some(&128) && !is_nan {
             assert_eq!(cell, again);
@@ -117,7 +119,7 @@ fn read_key(bytes: &[u8]) {
     }
 }
 
-/// A good encoding with some damage.
+/// Returns a randomly mutated copy of one of the seeds.
 fn damaged(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     let seed = |rng: &mut Rng| &seeds[rng.usize(..seeds.len())];
     let mut bytes = seed(rng).clone();
@@ -127,7 +129,7 @@ fn damaged(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
             0 => bytes.truncate(at),
             1 => bytes.insert(at, rng.u8(..)),
             2 => {
-                // The begin of one and the end of another.
+                // Splice a prefix of this input with a suffix of another seed.
                 let other = seed(rng);
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[rng.usize(..=other.len())..]);
@@ -151,7 +153,7 @@ fn damaged(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     bytes
 }
 
-/// Says what was read when a test fails.
+/// Prints the current input if the test panics.
 struct Input<'a> {
     name: &'a str,
     bytes: Vec<u8>,
@@ -160,7 +162,7 @@ struct Input<'a> {
 impl Drop for Input<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            println!("{} in {:02x?}", self.name, self.bytes);
+            println!("target {} failed on input {:02x?}", self.name, self.bytes);
         }
     }
 }
@@ -168,7 +170,7 @@ impl Drop for Input<'_> {
 #[test]
 fn no_bytes_break_what_reads_them() {
     let inputs: u64 = std::env::var("COPROCESSOR_ARBITRARY_INPUTS")
-        .map_or(400_000, |inputs| inputs.parse().expect("a number of inputs"));
+        .map_or(400_000, |inputs| inputs.parse().expect("COPROCESSOR_ARBITRARY_INPUTS must be a number"));
     let targets: Vec<Target> = codecs().into_iter().chain(requests::targets()).collect();
     let mut rng = Rng::with_seed(inputs);
     for (_, target) in (0..inputs).zip(targets.iter().cycle()) {

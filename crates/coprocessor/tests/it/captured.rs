@@ -1,4 +1,4 @@
-//! Plans of a real TinySQL: they decode, they are run, and their answers are right.
+//! Runs plans captured from a real TinySQL server and checks their results against the oracle.
 
 use prost::Message;
 use proto::tipb::{ColumnInfo, DagRequest};
@@ -14,7 +14,7 @@ use crate::{
 
 const CAPTURED: &str = include_str!("captured/tinysql.txt");
 
-/// The plans, each with the first range that it was sent for.
+/// Returns the captured plans, each with the first key range of its request.
 pub(crate) fn captured() -> Vec<(KeyRange, Vec<u8>)> {
     let hex = |text: &str| -> Vec<u8> {
         let bytes = text.as_bytes().chunks(2).map(|two| std::str::from_utf8(two).unwrap());
@@ -29,7 +29,7 @@ pub(crate) fn captured() -> Vec<(KeyRange, Vec<u8>)> {
     lines.map(read).collect()
 }
 
-/// A table that has what a plan reads.
+/// Builds a table with the columns and index that the plan scans.
 fn table_for(plan: &DagRequest) -> Table {
     let (table_scan, index_scan) = (&plan.executors[0].tbl_scan, &plan.executors[0].idx_scan);
     let infos: &[ColumnInfo] = match (table_scan, index_scan) {
@@ -85,5 +85,5 @@ fn plans_of_a_real_tinysql_are_answered() {
             assert!(!matches!(expected.trouble, Some(Trouble::Invalid(_))), "plan {number}");
         }
     }
-    assert!(asked * 9 / 10 <= answered, "only {answered} of {asked} have an answer");
+    assert!(asked * 9 / 10 <= answered, "only {answered} of {asked} runs are expected to return rows");
 }

@@ -1,4 +1,4 @@
-//! Datums, rows and keys have the bytes that SQL layers write, come back from them, and compare as values do.
+//! Tests that datums, rows and keys match TinySQL's encoding, round-trip, and preserve sort order.
 
 use std::{borrow::Cow, cmp::Ordering};
 
@@ -31,7 +31,7 @@ pub(crate) fn in_key(datum: &Datum<'_>) -> Vec<u8> {
     out
 }
 
-/// What TinySQL's codec writes: in keys, and in values.
+/// Each case lists a datum with TinySQL's key encoding and value encoding.
 #[test]
 fn datums_have_the_bytes_of_tinysql() {
     let cases = [
@@ -60,8 +60,8 @@ fn datums_have_the_bytes_of_tinysql() {
         (bytes("123456789"), "013132333435363738ff3900000000000000f8", "0212313233343536373839"),
     ];
     for (value, key_bytes, value_bytes) in cases {
-        assert_eq!(in_key(&value), hex(key_bytes), "{value:?} in a key");
-        assert_eq!(in_value(&value), hex(value_bytes), "{value:?} in a value");
+        assert_eq!(in_key(&value), hex(key_bytes), "key encoding of {value:?}");
+        assert_eq!(in_value(&value), hex(value_bytes), "value encoding of {value:?}");
         for encoded in [hex(key_bytes), hex(value_bytes)] {
             assert_eq!(Datum::read(&mut &encoded[..]), Ok(value.clone()));
         }
@@ -75,7 +75,7 @@ fn damaged_datums_are_refused_and_nothing_is_taken() {
         ("08", DecodeError::Truncated),
         ("09ff", DecodeError::Truncated),
         ("03000000", DecodeError::Truncated),
-        // A byte string of which only a part is there, and one whose length is beyond all memory.
+        // A truncated byte string, and one whose declared length exceeds the address space.
         ("020661", DecodeError::Truncated),
         ("02feffffffffffffffff01", DecodeError::Truncated),
     ];
@@ -87,13 +87,13 @@ fn damaged_datums_are_refused_and_nothing_is_taken() {
         assert_eq!(input, encoded);
     }
     for invalid in [
-        "06",                     // a decimal
-        "fa",                     // what stands for the greatest value in bounds of ranges
+        "06",                     // the decimal flag
+        "fa",                     // the max-value flag used in range bounds
         "0201",                   // a length of -1
         "09ffffffffffffffffff02", // 65 bits
         "09ffffffffffffffffffff01",
-        "016100000000000000ff", // groups that go on, and do not
-        "016100000000000001f8", // a group that is filled up with something
+        "016100000000000000ff", // a continuation marker with no following group
+        "016100000000000001f8", // non-zero padding in the last group
     ] {
         let encoded = hex(invalid);
         let read = Datum::read(&mut &encoded[..]);
@@ -106,7 +106,8 @@ fn any_datum() -> impl Strategy<Value = Datum<'static>> {
     let int = prop_oneof![any::<i64>(), -200..200_i64, Just(i64::MIN), Just(i64::MAX)];
     let uint = prop_oneof![any::<u64>(), 0..300_u64, Just(u64::MAX)];
     let real = prop_oneof![any::<f64>(), (-9..9_i32).prop_map(|value| f64::from(value) / 2.0)];
-    // Few different bytes, so that strings begin alike and end at groups of eight.
+    // Favour a few byte values, so that strings share prefixes and resemble the padding of 8-byte
+    // groups.
     let byte = prop_oneof![Just(0), Just(1), Just(0xff), any::<u8>()];
     prop_oneof![
         1 => Just(Datum::Null),
@@ -117,7 +118,7 @@ fn any_datum() -> impl Strategy<Value = Datum<'static>> {
     ]
 }
 
-/// As values of one column compare: NULL comes first.
+/// Compares two values of the same column, with NULL first. Returns `None` if their types differ.
 fn compare(a: &Datum<'_>, b: &Datum<'_>) -> Option<Ordering> {
     match (a, b) {
         (Datum::Null, Datum::Null) => Some(Ordering::Equal),
@@ -227,7 +228,7 @@ fn rows_have_the_bytes_of_tinysql() {
     ] {
         assert_eq!(writer.finish(), hex(expected));
     }
-    // A value ends behind 65,535: ends have four bytes, although the ids are small.
+    // An end offset above 65,535 forces the large format, even though the ids are small.
     let mut long = RowWriter::new();
     long.bytes(1, &[0; 65_536]).int(2, 1);
     let long = long.finish();
@@ -273,15 +274,15 @@ fn damaged_rows_are_refused() {
     let value = RowWriter::new().int(1, 1).bytes(2, b"two").finish();
     for cut in 1..value.len() {
         let cell = Row::parse(&value[..cut]).and_then(|row| row.cell(2));
-        assert!(cell.is_err(), "cut at {cut}: {cell:?}");
+        assert!(cell.is_err(), "truncated to {cut} bytes: {cell:?}");
     }
-    // The first value ends behind the second.
+    // The first value's end offset is greater than the second's.
     let row = hex("800002000000010209000100616263");
     assert!(Row::parse(&row).unwrap().cell(2).is_err());
     assert!(
         row::int(&[1, 2, 3]).is_err() && row::uint(&[]).is_err() && row::real(&[0; 4]).is_err()
     );
-    // Pairs whose ids are texts.
+    // A v1 row whose column ids are strings.
     assert!(Row::parse(&hex("02026102026100")).unwrap().cell(1).is_err());
 }
 

@@ -1,5 +1,6 @@
-//! Requests that want too much: each gets an error, while it has used little more than it may. What a request uses is told by the
-//! memory that it owns up to, and by how often it asks whether it may go on.
+//! Tests oversized and malformed requests. A request over its budget must fail before it has used
+//! much more than the budget. Usage is measured by the memory that the request reports and by how
+//! often it checks the budget.
 
 use coprocessor::Error;
 use prost::{Message, encoding::encode_varint};
@@ -20,7 +21,8 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 
-/// Rows with a number as their key, and a text of so many bytes, which is different in each.
+/// Builds a table with an integer primary key and a distinct string of `text_len` bytes in each
+/// row.
 fn table(rows: i64, text_len: usize) -> (Table, Pairs) {
     let columns = vec![Column::new(1, 8, 0), Column::new(2, 15, 0)];
     let table = Table { id: 1, columns, handle: Some(0), indexes: Vec::new() };
@@ -47,28 +49,28 @@ fn what_needs_too_much_memory_is_given_up_in_time() {
     let with = |executors: Vec<Executor>| [vec![scan(&table)], executors].concat();
     let largest = || aggregate(ExprType::Max, table.columns[1].field_type(), vec![text()]);
     let plans = [
-        ("sorts everything", plan(with(vec![top_n(vec![(id(), true)], u64::MAX)]), [0, 1])),
-        ("sorts by texts", plan(with(vec![top_n(vec![(text(), true)], 4_900)]), [0])),
+        ("sort all rows", plan(with(vec![top_n(vec![(id(), true)], u64::MAX)]), [0, 1])),
+        ("sort by long strings", plan(with(vec![top_n(vec![(text(), true)], 4_900)]), [0])),
         (
-            "a group for each text",
+            "one group per string",
             plan(with(vec![aggregation(vec![count()], vec![text()], false)]), [0]),
         ),
         (
-            "large states in many groups",
+            "large aggregate state in many groups",
             plan(with(vec![aggregation(vec![largest(); 100], vec![id()], false)]), [0]),
         ),
-        ("answers a text often", plan(with(vec![]), vec![1; 10_000])),
-        ("makes rows wide", plan(with(vec![projection(vec![text(); 10_000])]), [0])),
-        ("answers everything", plan(with(vec![limit(u64::MAX)]), [1])),
+        ("output a string column many times", plan(with(vec![]), vec![1; 10_000])),
+        ("wide projection", plan(with(vec![projection(vec![text(); 10_000])]), [0])),
+        ("return all rows", plan(with(vec![limit(u64::MAX)]), [1])),
     ];
     for (name, plan) in plans {
         let meter = Meter::new(2 * MIB);
         match select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter) {
             Err(Error::GivenUp(_)) => {}
-            other => panic!("{name}: {:?} instead of giving up", other.map(|answer| answer.len())),
+            other => panic!("{name}: expected the request to abort, got {:?}", other.map(|answer| answer.len())),
         }
         let held = meter.held.get();
-        assert!(held < 16 * MIB, "{name}: it held {held} bytes before it asked");
+        assert!(held < 16 * MIB, "{name}: held {held} bytes before checking the budget");
     }
 }
 
@@ -79,7 +81,7 @@ fn what_is_large_and_right_is_answered() {
         let plan = plan([vec![scan(&table)], executors].concat(), offsets);
         let meter = Meter::new(256 * MIB);
         let answer = select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter).unwrap();
-        assert!(3 <= meter.checks.get(), "it asked {} times in 3,000 rows", meter.checks.get());
+        assert!(3 <= meter.checks.get(), "only {} budget checks in 3,000 rows", meter.checks.get());
         crate::oracle::answer::Outcome::read(&answer, plan.output_offsets.len()).unwrap()
     };
     let rows_of = |outcome| match outcome {
@@ -95,7 +97,7 @@ fn what_is_large_and_right_is_answered() {
     assert_eq!(rows_of(found).len(), 5);
     let last = ask(vec![top_n(vec![(of_table(&table, 0), true)], u64::MAX), limit(1)], vec![0]);
     assert_eq!(rows_of(last), [[Value::Int(2_999)]]);
-    // As many ranges as one request may have.
+    // Use the maximum number of ranges per request.
     let plan = plan(vec![scan(&table)], [0]);
     let ranges: Vec<_> = (0..25_000)
         .map(|handle| crate::oracle::table::point(crate::oracle::table::record_key(1, handle * 2)))
@@ -105,14 +107,15 @@ fn what_is_large_and_right_is_answered() {
     assert_eq!(rows_of(found).len(), 1_500);
 }
 
-/// A field that holds a message.
+/// Appends a length-delimited protobuf field.
 fn field(tag: u64, message: &[u8], out: &mut Vec<u8>) {
     encode_varint(tag << 3 | 2, out);
     encode_varint(message.len() as u64, out);
     out.extend(message);
 }
 
-/// A selection by NOT NOT NOT ... 1, written from the inside, since no stack has room for it.
+/// Encodes a plan with the condition `NOT NOT ... 1`. It is built from the inside out, because
+/// recursive encoding would overflow the stack.
 fn deep(depth: usize, table: &Table) -> Vec<u8> {
     let mut expr = int(1).encode_to_vec();
     let not = Expr { children: Vec::new(), ..call(Sig::UnaryNotInt, Kind::Int, Vec::new()) };
@@ -136,7 +139,7 @@ fn deep(depth: usize, table: &Table) -> Vec<u8> {
 fn depth_and_width_end_no_process() {
     let (table, rows) = table(10, 8);
     let ask = |plan: Vec<u8>| select(plan, &[all_records(1)], &rows, &Meter::new(64 * MIB));
-    assert!(ask(deep(40, &table)).is_ok(), "people write such conditions");
+    assert!(ask(deep(40, &table)).is_ok(), "a realistic nesting depth must be accepted");
     for depth in [90, 200, 5_000] {
         let refused = ask(deep(depth, &table));
         let is_clean = matches!(refused, Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_)));
@@ -223,7 +226,7 @@ fn damaged_plans_end_no_process() {
                 _ => plan.truncate(at.max(1)),
             }
         }
-        // Whatever it comes to, it comes to something.
+        // Any result is acceptable as long as the call returns without panicking.
         let _ =
             select(plan, &[range, all_records(1)][rng.usize(..2)..][..1], &rows, &Meter::new(MIB));
     }

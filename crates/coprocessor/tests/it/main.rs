@@ -1,5 +1,5 @@
-//! The crate as its users see it.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Integration tests of the coprocessor's public API.
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 mod analyze;
 mod arbitrary;

@@ -1,27 +1,27 @@
-//! Runs the scripts of `tests/golden/plans`: each begins with the property that it shows, then has rows and plans over
-//! them, then what they answered.
+//! Runs the golden scripts in `tests/golden/plans`. Each script states the property it tests, then
+//! lists rows, plans over those rows, and the expected output.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p coprocessor --test it plans::` writes the answers anew; keep only a difference
-//! that you can explain. There is one table:
+//! Regenerate the output with `UPDATE_GOLDENFILES=1 cargo test -p coprocessor --test it plans::`,
+//! and review every change. All scripts use this table:
 //!
 //! ```text
 //! t (id BIGINT PRIMARY KEY, a INT, b VARCHAR(32), c DOUBLE, u BIGINT UNSIGNED, d TINYINT DEFAULT 7,
 //!    KEY ia (a), UNIQUE KEY ub (b))
 //! ```
 //!
-//! | line | what it does |
+//! | Command | Meaning |
 //! |---|---|
-//! | `> row 1 a=5 b=x` | a row; the columns that are not there are younger than it |
-//! | `> t id a` | reads these columns of the table |
-//! | `> ia a id`, `> ub desc b` | entries of an index, the last ones first |
-//! | `> t id in 3 5..9` | in ranges of keys |
-//! | `... \| where LTInt(a, 3)` | a selection; functions have the names of their signatures |
-//! | `... \| project PlusInt(a, 1), b` | a projection, whose columns are `$0`, `$1` |
-//! | `... \| group Count(1), Sum(a) by b` | an aggregation; `stream` is one of ordered rows |
-//! | `... \| top 3 by b desc, id`, `... \| limit 3` | |
-//! | `... \| answer 1 0` | the columns that are answered, if not all |
-//! | `> reads t id in 3` | says how the store was asked, too |
-//! | `> captured 1219…` | a plan as TinySQL sent it, over the whole table or index |
+//! | `> row 1 a=5 b=x` | inserts a row; omitted columns are treated as added after the row was written |
+//! | `> t id a` | scans these columns of the table |
+//! | `> ia a id`, `> ub desc b` | scans an index, in reverse with `desc` |
+//! | `> t id in 3 5..9` | scans only these key ranges |
+//! | `... \| where LTInt(a, 3)` | selection; functions are named by their signature |
+//! | `... \| project PlusInt(a, 1), b` | projection; the output columns are `$0`, `$1` |
+//! | `... \| group Count(1), Sum(a) by b` | hash aggregation; use `stream` for stream aggregation |
+//! | `... \| top 3 by b desc, id`, `... \| limit 3` | TopN and limit |
+//! | `... \| answer 1 0` | the output offsets; defaults to all columns |
+//! | `> reads t id in 3` | runs the plan and also prints its storage accesses |
+//! | `> captured 1219…` | runs a hex-encoded TinySQL plan over the whole table or index |
 
 mod language;
 mod store;
@@ -44,9 +44,9 @@ fn scripts() {
     let folder = std::fs::read_dir("tests/golden/plans").unwrap();
     let mut scripts: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
-    assert!(15 <= scripts.len(), "only {} scripts were found", scripts.len());
+    assert!(15 <= scripts.len(), "found only {} scripts", scripts.len());
     for script in scripts {
-        // The name of the script stands in front of the difference.
+        // Print the script name, so that it precedes any diff in the output.
         println!("{}", script.display());
         goldenscript::run(&mut Script::default(), &script).unwrap();
     }
@@ -61,7 +61,7 @@ impl Runner for Script {
     type Command = goldenscript::Command;
 
     fn run(&mut self, line: &Self::Command, _: &goldenscript::Context) -> Fallible<String> {
-        let (word, rest) = line.name.split_once(' ').ok_or("a line has at least two words")?;
+        let (word, rest) = line.name.split_once(' ').ok_or("command must have at least two words")?;
         let answer = match word {
             "row" => {
                 self.store.add(rest)?;
@@ -86,7 +86,7 @@ impl Runner for Script {
 }
 
 impl Script {
-    /// Runs a plan, and draws its answer.
+    /// Runs a plan and formats its response.
     fn ask(&mut self, plan: &DagRequest, ranges: &[KeyRange]) -> Fallible<String> {
         self.store.take_trace();
         let encoded = plan.encode_to_vec();

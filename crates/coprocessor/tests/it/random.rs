@@ -1,7 +1,8 @@
-//! Random plans over random tables: every answer, error and warning must be that of the oracle.
+//! Differential test of random plans over random tables. Rows, errors and warnings must all match
+//! the oracle.
 //!
-//! `COPROCESSOR_PLANS` says how many, `COPROCESSOR_SEED` that it is this one alone. A plan that fails is made smaller before
-//! it is shown.
+//! `COPROCESSOR_PLANS` sets the number of plans, and `COPROCESSOR_SEED` runs a single seed. A
+//! failing case is shrunk before it is printed.
 
 mod draw;
 mod expressions;
@@ -27,10 +28,10 @@ use crate::{
     rows::{Meter, outcome, pairs},
 };
 
-/// How many plans there are if nobody says it.
+/// The default number of plans.
 const PLANS: u64 = 4_000;
 
-/// A table, and what is asked of it.
+/// A test case: a table with its rows and locks, and a request to run against it.
 #[derive(Clone, Debug)]
 pub(crate) struct Case {
     pub(crate) table: Table,
@@ -41,7 +42,7 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    /// Runs the plan; an error says how its answer differs from the right one.
+    /// Runs the plan. Returns the oracle's expectation, and an error describing any mismatch.
     pub(crate) fn run(&self) -> (Expected, Result<(), String>) {
         let mut entries = self.table.entries(&self.rows);
         entries.retain(|entry| !self.locked.contains(&entry.key));
@@ -53,7 +54,7 @@ impl Case {
         let answer = answer.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-            Err(format!("it panicked: {}", text.unwrap_or_default()))
+            Err(format!("coprocessor panicked: {}", text.unwrap_or_default()))
         });
         let verdict = answer.and_then(|answer| expected.judge(&answer));
         (expected, verdict)
@@ -61,7 +62,7 @@ impl Case {
 }
 
 fn number(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|text| text.parse().expect("it is a number"))
+    env::var(name).ok().map(|text| text.parse().expect("environment variable must be a number"))
 }
 
 #[test]
@@ -91,8 +92,8 @@ fn every_plan_answers_what_a_reader_of_single_rows_finds() {
         let names: BTreeSet<_> = seen.iter().map(|sig| sig.as_str_name()).collect();
         let missing: Vec<_> =
             SIGNATURES.split_whitespace().filter(|name| !names.contains(name)).collect();
-        assert!(missing.is_empty(), "no plan has computed {missing:?}");
-        assert!(undecided < plans / 10, "{undecided} plans of {plans} prove nothing");
-        assert!(plans / 2 < answered, "only {answered} plans of {plans} have an answer");
+        assert!(missing.is_empty(), "functions not covered by any plan: {missing:?}");
+        assert!(undecided < plans / 10, "{undecided} of {plans} plans have an unspecified result");
+        assert!(plans / 2 < answered, "only {answered} of {plans} plans are expected to return rows");
     }
 }

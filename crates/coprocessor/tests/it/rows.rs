@@ -1,4 +1,4 @@
-//! Rows in memory, and an eye on what a request does with them.
+//! An in-memory source and budget that check how a request accesses them.
 
 use std::{
     cell::Cell,
@@ -14,29 +14,30 @@ use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::oracle::{answer::Outcome, table::Entry};
 
-/// Keys with their values; without one where a transaction has the key.
+/// Stored key-value pairs. A value of `None` marks a locked key.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// What is stored, with some keys locked.
+/// Builds the stored pairs from `entries`, and locks the keys in `locked`.
 pub(crate) fn pairs(entries: &[Entry], locked: &[Vec<u8>]) -> Pairs {
     let entries = entries.iter().map(|entry| (entry.key.clone(), Some(entry.value.clone())));
     entries.chain(locked.iter().map(|key| (key.clone(), None))).collect()
 }
 
-/// How much a request has asked for. Gives up at a number of bytes.
+/// A budget that records a request's usage, and aborts it above `bytes_max`.
 #[derive(Debug)]
 pub(crate) struct Meter {
     pub(crate) bytes_max: usize,
-    /// The most that was said to be held.
+    /// The peak reported memory usage in bytes.
     pub(crate) held: Cell<usize>,
     pub(crate) checks: Cell<usize>,
-    /// Pairs and single keys that were read, in all and since the last check.
+    /// The number of scanned pairs and point gets, in total and (`since_check`) since the last
+    /// budget check.
     pub(crate) read: Cell<usize>,
     since_check: Cell<usize>,
     has_given_up: Cell<bool>,
 }
 
-/// The longest batch that may be read before the allowance is asked again.
+/// The maximum number of reads allowed between budget checks.
 const BATCH_MAX: usize = 1_100;
 
 impl Meter {
@@ -52,10 +53,10 @@ impl Meter {
     }
 
     fn reads(&self) {
-        assert!(!self.has_given_up.get(), "it reads on after it was told to give up");
+        assert!(!self.has_given_up.get(), "request kept reading after it was aborted");
         self.read.set(self.read.get() + 1);
         self.since_check.set(self.since_check.get() + 1);
-        assert!(self.since_check.get() <= BATCH_MAX, "it reads on without asking whether it may");
+        assert!(self.since_check.get() <= BATCH_MAX, "request read too many rows without checking its budget");
     }
 }
 
@@ -66,7 +67,7 @@ impl Allowance for &Meter {
         self.since_check.set(0);
         if self.bytes_max < bytes {
             self.has_given_up.set(true);
-            return Err(Error::GivenUp(format!("{bytes} bytes are too many")));
+            return Err(Error::GivenUp(format!("memory limit exceeded: {bytes} bytes")));
         }
         Ok(())
     }
@@ -82,11 +83,12 @@ struct Rows<'a> {
 }
 
 impl Rows<'_> {
-    /// The value of a key that may be read.
+    /// Records a read and returns the value, or a lock error. Panics if the key is outside the
+    /// requested ranges.
     fn value<'a>(&self, key: &[u8], value: &'a Option<Vec<u8>>) -> Result<&'a [u8]> {
         assert!(
             self.ranges.iter().any(|range| range.contains(key)),
-            "it reads {}, for which nobody has asked",
+            "read key {} outside the requested ranges",
             types::key::display(key)
         );
         self.meter.reads();
@@ -138,7 +140,7 @@ impl Source for Rows<'_> {
     }
 }
 
-/// Runs a plan as it comes from the wire.
+/// Runs an encoded plan against `pairs`.
 pub(crate) fn select(
     plan: impl Into<Bytes>,
     ranges: &[KeyRange],
@@ -156,7 +158,7 @@ pub(crate) fn select(
     coprocessor::select(plan.into(), ranges, &mut rows, &mut { meter })
 }
 
-/// What becomes of a plan.
+/// Runs a plan and classifies the result as an [`Outcome`].
 pub(crate) fn outcome(
     plan: &DagRequest,
     ranges: &[KeyRange],

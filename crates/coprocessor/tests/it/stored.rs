@@ -1,15 +1,15 @@
-//! Pairs in memory, and a quota of it.
+//! A simple in-memory source and memory quota.
 
 use std::collections::BTreeMap;
 
 use coprocessor::{Allowance, Direction, Error, Result, Source};
 use types::{Bytes, KeyRange};
 
-/// What is stored.
+/// An in-memory [`Source`].
 #[derive(Default)]
 pub(crate) struct Pairs {
     pub(crate) all: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// What is still to be read of a range, the next pair last.
+    /// The unread pairs of the current range, in reverse scan order.
     range: Vec<(Vec<u8>, Vec<u8>)>,
     read: Option<(Vec<u8>, Vec<u8>)>,
 }
@@ -35,11 +35,11 @@ impl Source for Pairs {
     }
 }
 
-/// Gives up at a number of bytes.
+/// A budget that aborts the request above the given number of bytes.
 pub(crate) struct Quota(pub(crate) usize);
 
 impl Allowance for Quota {
     fn check(&mut self, bytes: usize) -> Result<()> {
-        if self.0 < bytes { Err(Error::GivenUp("too much memory".into())) } else { Ok(()) }
+        if self.0 < bytes { Err(Error::GivenUp("memory quota exceeded".into())) } else { Ok(()) }
     }
 }

@@ -1,5 +1,5 @@
-//! Single values, as MySQL has them: what the oracle and the crate must both come to. And the oracle itself: it finds what is
-//! planted.
+//! Checks both the coprocessor and the oracle against known MySQL results. Also checks that the
+//! oracle detects injected errors.
 
 use proto::tipb::{Expr, ScalarFuncSig as Sig};
 
@@ -19,7 +19,7 @@ use crate::{
     rows::{Meter, outcome, pairs},
 };
 
-/// A table of one row: -1, the largest unsigned integer, 0.0, "12ab" and NULL.
+/// Builds a table with one row: -1, `u64::MAX`, 0.0, "12ab" and NULL.
 fn one_row() -> (Table, Row) {
     let types = [(8, 0), (8, UNSIGNED), (5, 0), (15, 0), (8, 0)];
     let columns = types.iter().zip(1..).map(|(&(tp, flag), id)| Column::new(id, tp, flag));
@@ -39,7 +39,7 @@ fn of_row(at: usize) -> Expr {
     column(at, one_row().0.columns[at].field_type())
 }
 
-/// What an expression comes to over that row, if the oracle agrees with the crate.
+/// Evaluates an expression over that row, and asserts that the coprocessor and the oracle agree.
 fn evaluate(expr: Expr) -> Outcome {
     let (table, row) = one_row();
     let scan = table_scan(table.id, infos(&table), false);
@@ -65,19 +65,19 @@ fn expressions_have_the_values_that_mysql_gives_them() {
     let yes = Value::Int(1);
     let no = Value::Int(0);
     let right = [
-        // An unsigned integer is never less than a signed one that is negative.
+        // A negative signed integer is less than any unsigned integer.
         (int_call(Sig::LtInt, vec![minus_one(), largest()]), &yes, None),
         (int_call(Sig::EqInt, vec![minus_one(), largest()]), &no, None),
         (int_call(Sig::InInt, vec![minus_one(), largest(), int(5)]), &no, None),
         (int_call(Sig::GtReal, vec![largest(), minus_one()]), &yes, None),
-        // NULL is unknown, unless the other side decides.
+        // NULL propagates unless another operand determines the result.
         (int_call(Sig::LogicalAnd, vec![null(), int(0)]), &no, None),
         (int_call(Sig::LogicalAnd, vec![null(), int(1)]), &Value::Null, None),
         (int_call(Sig::LogicalOr, vec![null(), int(1)]), &yes, None),
         (int_call(Sig::InInt, vec![int(1), null(), int(1)]), &yes, None),
         (int_call(Sig::InInt, vec![int(1), null(), int(2)]), &Value::Null, None),
         (int_call(Sig::IntIsNull, vec![null()]), &yes, None),
-        // Nobody looks at what cannot change the result.
+        // A short-circuited operand is not evaluated, so its overflow is not an error.
         (
             int_call(
                 Sig::LogicalAnd,
@@ -109,7 +109,7 @@ fn expressions_have_the_values_that_mysql_gives_them() {
         ),
     ];
     for (expr, value, warning) in right {
-        let Outcome::Answer(answer) = evaluate(expr.clone()) else { panic!("{expr:?} fails") };
+        let Outcome::Answer(answer) = evaluate(expr.clone()) else { panic!("{expr:?} must succeed") };
         assert_eq!(answer.rows, [[value.clone()]], "{expr:?}");
         assert_eq!(
             answer.warnings,
@@ -126,14 +126,15 @@ fn expressions_have_the_values_that_mysql_gives_them() {
     ];
     for (expr, what) in too_large {
         let Outcome::Fails { code, message } = evaluate(expr.clone()) else {
-            panic!("{expr:?} has a value")
+            panic!("{expr:?} must fail")
         };
         assert_eq!(code, OUT_OF_RANGE);
         assert!(message.starts_with(&format!("{what} value is out of range in '")), "{message}");
     }
 }
 
-/// What three rows with a NULL, ordered by a value that two of them share, must come to.
+/// Returns the oracle's expectation and a correct result for a TopN over three rows. Two rows tie
+/// on the sort key, and the third is NULL.
 fn planted() -> (Expected, Answer) {
     let table =
         Table { id: 1, columns: vec![Column::new(1, 8, 0)], handle: None, indexes: Vec::new() };
@@ -172,7 +173,7 @@ fn the_oracle_finds_every_planted_mistake() {
     for (number, mistake) in mistakes.into_iter().enumerate() {
         let (expected, mut answer) = planted();
         mistake(&mut answer);
-        assert!(expected.judge(&Outcome::Answer(answer)).is_err(), "mistake {number} is not found");
+        assert!(expected.judge(&Outcome::Answer(answer)).is_err(), "oracle did not detect injected error {number}");
     }
     let fails = Outcome::Fails { code: OUT_OF_RANGE, message: String::new() };
     for other in [fails, Outcome::Locked, Outcome::Refused(String::new())] {

@@ -1,4 +1,4 @@
-//! Whole requests: the plans of a TinySQL, and what it asks when it analyzes a table.
+//! Fuzz targets for whole requests, seeded with TinySQL's DAG and ANALYZE requests.
 
 use std::cell::RefCell;
 
@@ -17,11 +17,11 @@ use crate::{
     stored::{Pairs, Quota},
 };
 
-/// The table that most of the plans are about.
+/// The id of the table that most captured plans scan.
 const TABLE: i64 = 24;
 const PLANS: &str = include_str!("../captured/tinysql.txt");
 
-/// A few rows, with an index over `a` and a unique one over `b`.
+/// Builds a small table with an index on `a` and a unique index on `b`.
 fn table() -> Pairs {
     let mut pairs = Pairs::default();
     for handle in -2..4 {
@@ -39,10 +39,10 @@ fn table() -> Pairs {
     pairs
 }
 
-/// A function of the crate that answers requests.
+/// A request handler: `select` or `analyze`.
 type Answers = fn(Bytes, &[KeyRange], &mut dyn Source, &mut dyn Allowance) -> Result<Vec<u8>>;
 
-/// Requests over all keys that begin with `prefix`.
+/// Returns a fuzz target that runs requests over all keys with the given prefix.
 fn target(name: &'static str, seeds: Vec<Vec<u8>>, prefix: &[u8], answers: Answers) -> Target {
     const QUOTA: usize = 1 << 20;
     let range = [KeyRange::new(prefix.to_vec(), prefix_end(prefix))];
@@ -80,9 +80,9 @@ pub(super) fn targets() -> Vec<Target> {
     };
     let (columns, index) = (about_columns(columns).into(), about_index(index).into());
     vec![
-        target("plans over records", plans(records), records, select),
-        target("plans over an index", plans(&entries), &entries, select),
-        target("statistics of columns", vec![columns], records, analyze),
-        target("statistics of an index", vec![index], &entries, analyze),
+        target("table scan plans", plans(records), records, select),
+        target("index scan plans", plans(&entries), &entries, select),
+        target("analyze columns", vec![columns], records, analyze),
+        target("analyze index", vec![index], &entries, analyze),
     ]
 }

@@ -1,4 +1,4 @@
-//! Answers, as a client reads them.
+//! Decodes responses as a client would.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use proto::tipb::SelectResponse;
 
 use super::{Cells, value::Value};
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Answer(Answer),
-    /// MySQL's error about a value.
+    /// A MySQL evaluation error.
     Fails {
         code: i32,
         message: String,
     },
-    /// A transaction has a key.
+    /// The request encountered another transaction's lock.
     Locked,
-    /// The request asks for nothing that there is.
+    /// The request was rejected as invalid or unsupported.
     Refused(String),
 }
 
-/// Rows, and how many warnings there are of each kind.
+/// The result rows, and the number of warnings per error code.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) rows: Vec<Cells>,
@@ -30,13 +30,13 @@ pub(crate) struct Answer {
 }
 
 impl Outcome {
-    /// Reads a response whose rows have so many columns.
+    /// Decodes a `SelectResponse` whose rows have `columns` columns.
     pub(crate) fn read(response: &[u8], columns: usize) -> Result<Outcome, String> {
         let response = SelectResponse::decode(response).map_err(|error| error.to_string())?;
         if let Some(error) = response.error {
             return match response.chunks.is_empty() {
                 true => Ok(Outcome::Fails { code: error.code(), message: error.msg().to_owned() }),
-                false => Err("an error and a part of an answer".into()),
+                false => Err("response has both an error and rows".into()),
             };
         }
         let mut rows = Vec::new();
@@ -51,21 +51,21 @@ impl Outcome {
         for warning in &response.warnings {
             *warnings.entry(warning.code()).or_default() += 1;
         }
-        // Plans ask for all of them by name.
+        // Test plans set the maximum warning limit, so the response must list every warning.
         if response.warning_count() != response.warnings.len() as i64 {
             let spelled = response.warnings.len();
-            return Err(format!("{spelled} warnings, of {}", response.warning_count()));
+            return Err(format!("response lists {spelled} of {} warnings", response.warning_count()));
         }
         Ok(Outcome::Answer(Answer { rows, warnings }))
     }
 
-    /// The outcome in some words.
+    /// Returns a short description for failure messages.
     pub(crate) fn brief(&self) -> String {
         match self {
-            Outcome::Answer(answer) => format!("an answer of {} rows", answer.rows.len()),
+            Outcome::Answer(answer) => format!("{} rows", answer.rows.len()),
             Outcome::Fails { code, message } => format!("error {code}: {message}"),
-            Outcome::Locked => "a lock".into(),
-            Outcome::Refused(why) => format!("a refusal: {why}"),
+            Outcome::Locked => "a lock error".into(),
+            Outcome::Refused(why) => format!("a rejection: {why}"),
         }
     }
 }

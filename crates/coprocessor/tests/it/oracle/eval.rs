@@ -1,4 +1,4 @@
-//! Expressions, a row at a time.
+//! Row-at-a-time expression evaluation for the oracle.
 
 use std::{
     cmp::Ordering,
@@ -12,7 +12,8 @@ use super::{
     value::{Kind, Value, from_comparable},
 };
 
-/// All functions that TinySQL sends, and three more that come for nothing, by their names in the protocol.
+/// The protocol names of all functions that TinySQL pushes down, plus three more that the
+/// coprocessor supports.
 pub(crate) const SIGNATURES: &str = "
     LTInt LTReal LTString LEInt LEReal LEString GTInt GTReal GTString GEInt GEReal GEString
     EQInt EQReal EQString NEInt NEReal NEString PlusReal PlusInt MinusReal MinusInt MultiplyReal
@@ -20,7 +21,8 @@ pub(crate) const SIGNATURES: &str = "
     RealIsNull StringIsNull IntIsNull InInt InReal InString IfNullInt IfNullReal IfNullString
     IfInt IfReal IfString Length UnaryMinusInt UnaryMinusReal Strcmp";
 
-/// What comparisons ask, in the order of their tens: less is 100, less or equal 110.
+/// The comparison predicates, indexed by the tens digit of the signature number. For example, LT is
+/// 100 and LE is 110.
 const COMPARISONS: [fn(Ordering) -> bool; 6] = [
     Ordering::is_lt,
     Ordering::is_le,
@@ -30,49 +32,50 @@ const COMPARISONS: [fn(Ordering) -> bool; 6] = [
     Ordering::is_ne,
 ];
 
-/// MySQL's number for a result that its type does not have.
+/// MySQL error code for a result that is out of range for its type.
 pub(crate) const OUT_OF_RANGE: i32 = 1690;
-/// MySQL's number for a division by zero.
+/// MySQL error code for division by zero.
 pub(crate) const DIVISION_BY_ZERO: i32 = 1365;
-/// MySQL's number for a text that is no number.
+/// MySQL error code for a string that is not a valid number.
 pub(crate) const TRUNCATED: i32 = 1292;
 
-/// Why there is no value.
+/// The reason why the oracle cannot produce a result.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Trouble {
-    /// MySQL's error with this number.
+    /// A MySQL error with this code.
     Value(i32),
-    /// A transaction has a key that would have been read.
+    /// A key that the plan must read is locked.
     Locked,
-    /// The plan makes no sense.
+    /// The plan is invalid.
     Invalid(String),
-    /// More than one answer is right.
+    /// The result is implementation-defined, for the given reason.
     Undecided(&'static str),
 }
 
-/// What evaluation leaves besides values.
+/// The side effects of evaluation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notes {
-    /// Warnings that there must be, by their numbers.
+    /// The number of required warnings per error code.
     pub(crate) warnings: BTreeMap<i32, usize>,
-    /// More of them that there may be.
+    /// The number of additional, optional warnings per error code.
     pub(crate) more: BTreeMap<i32, usize>,
-    /// Functions that came to a value.
+    /// The functions that were evaluated successfully, for coverage checks.
     pub(crate) seen: BTreeSet<Sig>,
 }
 
-/// Evaluates expressions over rows of these kinds of columns.
+/// Evaluates expressions over rows whose column types are `kinds`.
 pub(crate) struct Eval<'a> {
     pub(crate) kinds: &'a [Kind],
     pub(crate) flags: u64,
     pub(crate) notes: &'a mut Notes,
-    /// Whether it is up to the implementation to evaluate this at all.
+    /// Whether an implementation may skip the expression being evaluated.
     pub(crate) optional: bool,
 }
 
 type Result<T> = std::result::Result<T, Trouble>;
 
-/// The families of functions: each has one for integers, one for floats and one for texts.
+/// The operand type of a function. Most functions have one signature each for integers, floats and
+/// strings.
 #[derive(Clone, Copy, PartialEq)]
 enum Of {
     Int,
@@ -84,7 +87,7 @@ fn invalid(what: impl Into<String>) -> Trouble {
     Trouble::Invalid(what.into())
 }
 
-/// Refuses expressions that make no sense over columns of these kinds, whatever rows there are.
+/// Validates an expression's argument counts and column references, independently of any rows.
 pub(crate) fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
     let args = expr.children.len();
     let expected = match expr.sig() {
@@ -102,17 +105,17 @@ pub(crate) fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
         _ => 2,
     };
     if args != expected {
-        return Err(invalid(format!("{:?} of {args}", expr.sig())));
+        return Err(invalid(format!("wrong number of arguments for {:?}: {args}", expr.sig())));
     }
     expr.children.iter().try_for_each(|child| check(child, kinds))
 }
 
-/// The position of a column, if there is one of its kind.
+/// Returns the offset of a column reference. Fails if it is out of range or has the wrong type.
 fn column(expr: &Expr, kinds: &[Kind]) -> Result<usize> {
     let at = <[u8; 8]>::try_from(expr.val()).map(|val| i64::from_be_bytes(val) ^ i64::MIN);
     let at = at.ok().and_then(|at| usize::try_from(at).ok());
     let at = at.filter(|&at| at < kinds.len() && kind_of(expr) == Some(kinds[at]));
-    at.ok_or_else(|| invalid("there is no such column"))
+    at.ok_or_else(|| invalid("column reference is out of range or has the wrong type"))
 }
 
 impl Eval<'_> {
@@ -120,14 +123,14 @@ impl Eval<'_> {
         exprs.iter().map(|expr| self.value(expr, row)).collect()
     }
 
-    /// The value as a float, as arithmetic has it.
+    /// Evaluates an expression and converts the result to a float.
     pub(crate) fn real(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
         self.read(Of::Real, expr, row)
     }
 
     pub(crate) fn value(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
         let val = expr.val();
-        let eight = || <[u8; 8]>::try_from(val).map_err(|_| invalid("a constant of another size"));
+        let eight = || <[u8; 8]>::try_from(val).map_err(|_| invalid("numeric constant is not 8 bytes long"));
         Ok(match expr.tp() {
             ExprType::Null => Value::Null,
             ExprType::Int64 => Value::Int((i64::from_be_bytes(eight()?) ^ i64::MIN).into()),
@@ -142,7 +145,7 @@ impl Eval<'_> {
                 self.notes.seen.insert(expr.sig());
                 value
             }
-            other => return Err(invalid(format!("{other:?} in an expression"))),
+            other => return Err(invalid(format!("unsupported expression type {other:?}"))),
         })
     }
 
@@ -167,7 +170,7 @@ impl Eval<'_> {
             sig @ (Sig::PlusInt | Sig::MinusInt | Sig::MultiplyInt | Sig::MultiplyIntUnsigned) => {
                 let unsigned = args.iter().any(is_unsigned);
                 let Some((a, b)) = self.both(Of::Int, args, row)? else { return Ok(Value::Null) };
-                let (Value::Int(a), Value::Int(b)) = (a, b) else { unreachable!("both are Int") };
+                let (Value::Int(a), Value::Int(b)) = (a, b) else { unreachable!("operands must be Int") };
                 let result = match sig {
                     Sig::PlusInt => a.checked_add(b),
                     Sig::MinusInt => a.checked_sub(b),
@@ -180,7 +183,7 @@ impl Eval<'_> {
             sig @ (Sig::PlusReal | Sig::MinusReal | Sig::MultiplyReal | Sig::DivideReal) => {
                 let Some((a, b)) = self.both(Of::Real, args, row)? else { return Ok(Value::Null) };
                 let (Value::Real(a), Value::Real(b)) = (a, b) else {
-                    unreachable!("both are Real")
+                    unreachable!("operands must be Real")
                 };
                 finite(match sig {
                     Sig::PlusReal => a + b,
@@ -229,7 +232,8 @@ impl Eval<'_> {
         }
     }
 
-    /// Two arguments; `None` if one is NULL. Whether the second is looked at after a NULL is up to the implementation.
+    /// Evaluates two arguments, returning `None` if either is NULL. An implementation may skip the
+    /// second if the first is NULL.
     fn both(&mut self, of: Of, args: &[Expr], row: &[Value]) -> Result<Option<(Value, Value)>> {
         let first = self.read(of, &args[0], row)?;
         if first == Value::Null {
@@ -240,7 +244,7 @@ impl Eval<'_> {
         Ok((second != Value::Null).then_some((first, second)))
     }
 
-    /// AND and OR: one value decides alone, and then the second argument is not looked at.
+    /// Evaluates AND or OR. If the first argument equals `decides`, the second is not evaluated.
     fn logical(&mut self, args: &[Expr], row: &[Value], decides: bool) -> Result<Value> {
         let first = self.truth(&args[0], row)?;
         if first == Some(decides) {
@@ -283,20 +287,20 @@ impl Eval<'_> {
         let value = if self.truth(&args[0], row)? == Some(true) {
             self.read(of, &args[1], row)?
         } else {
-            // MySQL does not look at it, TinySQL does.
+            // MySQL skips the THEN branch here, but TinySQL evaluates it.
             self.perhaps(of, &args[1..2], row)?;
             self.read(of, &args[2], row)?
         };
         declared(expr, value)
     }
 
-    /// Evaluates arguments that an implementation may leave out.
+    /// Evaluates arguments that an implementation may skip. Their warnings are optional.
     fn perhaps(&mut self, of: Of, exprs: &[Expr], row: &[Value]) -> Result<()> {
         let before = std::mem::replace(&mut self.optional, true);
         let result = exprs.iter().try_for_each(|expr| self.read(of, expr, row).map(drop));
         self.optional = before;
         result.map_err(|trouble| match trouble {
-            Trouble::Value(_) => Trouble::Undecided("an error where nobody has to look"),
+            Trouble::Value(_) => Trouble::Undecided("error in an operand that may be skipped"),
             other => other,
         })
     }
@@ -306,7 +310,8 @@ impl Eval<'_> {
         *warnings.entry(code).or_default() += 1;
     }
 
-    /// An argument as the function wants it. TinySQL has no casts: whoever evaluates converts.
+    /// Evaluates an argument and converts it to the function's operand type. TinySQL inserts no
+    /// casts, so the evaluator must convert.
     fn read(&mut self, of: Of, expr: &Expr, row: &[Value]) -> Result<Value> {
         match (of, self.value(expr, row)?) {
             (_, Value::Null) => Ok(Value::Null),
@@ -316,20 +321,20 @@ impl Eval<'_> {
             (Of::Real, Value::Int(int)) => Ok(Value::Real(int as f64)),
             (Of::Real, Value::Text(text)) => {
                 let number = self.number(expr, &text)?;
-                let real: f64 = number.parse().expect("it is the front of a number");
+                let real: f64 = number.parse().expect("numeric prefix must parse");
                 Ok(Value::Real(real.clamp(f64::MIN, f64::MAX)))
             }
             (Of::Int, Value::Text(text)) => {
                 let number = self.number(expr, &text)?;
                 let int = number.parse().ok().filter(|&int| Kind::Int.has(int));
-                int.map(Value::Int).ok_or(Trouble::Undecided("a text as an integer"))
+                int.map(Value::Int).ok_or(Trouble::Undecided("string to integer conversion"))
             }
-            (Of::Int, Value::Real(_)) => Err(Trouble::Undecided("a float as an integer")),
-            (Of::Text, _) => Err(Trouble::Undecided("a number as a text")),
+            (Of::Int, Value::Real(_)) => Err(Trouble::Undecided("float to integer conversion")),
+            (Of::Text, _) => Err(Trouble::Undecided("number to string conversion")),
         }
     }
 
-    /// Whether an argument is true, as logical functions ask.
+    /// Evaluates the truth value of an argument to a logical function.
     fn truth(&mut self, expr: &Expr, row: &[Value]) -> Result<Option<bool>> {
         let value = self.value(expr, row)?;
         let real = match value {
@@ -337,18 +342,18 @@ impl Eval<'_> {
             Value::Int(int) => return Ok(Some(int != 0)),
             Value::Real(real) => real,
             Value::Text(text) => {
-                self.number(expr, &text)?.parse().expect("it is the front of a number")
+                self.number(expr, &text)?.parse().expect("numeric prefix must parse")
             }
         };
-        // Between 0 and 1 it depends on whether it is rounded first.
+        // Between 0 and 1, the truth value depends on whether the implementation rounds first.
         match real.abs() {
             0.0 => Ok(Some(false)),
             1.0..1e18 => Ok(Some(true)),
-            _ => Err(Trouble::Undecided("a fraction or a giant as a truth value")),
+            _ => Err(Trouble::Undecided("truth value of a fractional or huge float")),
         }
     }
 
-    /// Whether a row for which a condition has this value is kept: floats are rounded.
+    /// Evaluates a filter condition for a row. Float conditions are rounded to an integer first.
     pub(crate) fn passes(&mut self, condition: &Expr, row: &[Value]) -> Result<Option<bool>> {
         match kind_of(condition) {
             Some(Kind::Real) => Ok(match self.value(condition, row)? {
@@ -359,7 +364,8 @@ impl Eval<'_> {
         }
     }
 
-    /// The number at the front of a text; anything else in it is worth a warning, or an error.
+    /// Returns the numeric prefix of a string. Trailing characters raise a warning or an error,
+    /// depending on the flags.
     fn number(&mut self, expr: &Expr, text: &[u8]) -> Result<String> {
         let text = String::from_utf8_lossy(text).trim().to_owned();
         let number = &text[..number_len(text.as_bytes())];
@@ -368,7 +374,7 @@ impl Eval<'_> {
             if self.flags & 2 == 0 {
                 return Err(Trouble::Value(TRUNCATED));
             }
-            // A constant may be converted once, or with each row.
+            // A constant may be converted once or once per row, so its warnings are optional.
             let before = self.optional;
             self.optional |= expr.tp() != ExprType::ColumnRef;
             self.warn(TRUNCATED);
@@ -378,7 +384,7 @@ impl Eval<'_> {
     }
 }
 
-/// How much of the front of a text is a number.
+/// Returns the length of the numeric prefix of `text`.
 fn number_len(text: &[u8]) -> usize {
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let sign = |at: usize| usize::from(matches!(text.get(at), Some(b'+' | b'-')));
@@ -409,11 +415,12 @@ fn finite(real: f64) -> Result<Value> {
     if real.is_finite() { Ok(Value::Real(real)) } else { Err(Trouble::Value(OUT_OF_RANGE)) }
 }
 
-/// A value that came from one of several arguments, of which one may be unsigned and another not.
+/// Checks that the result of IF or IFNULL fits its declared type. It may not if the branches differ
+/// in signedness.
 fn declared(expr: &Expr, value: Value) -> Result<Value> {
     match (&value, kind_of(expr)) {
         (Value::Int(int), Some(kind)) if !kind.has(*int) => {
-            Err(Trouble::Undecided("an integer that its type does not have"))
+            Err(Trouble::Undecided("integer out of range for its declared type"))
         }
         _ => Ok(value),
     }

@@ -1,4 +1,4 @@
-//! Functions of groups.
+//! Aggregate functions for the oracle.
 
 use proto::tipb::{Aggregation, Expr, ExprType};
 
@@ -9,15 +9,15 @@ use super::{
     value::{Kind, Value},
 };
 
-/// What the functions of an aggregation get of one row.
+/// The evaluated arguments of each aggregate function for one row.
 pub(super) type Arguments = Vec<Vec<Value>>;
 
-/// What the columns of the results have.
+/// Returns the types of an aggregation's output columns.
 pub(super) fn kinds(aggregation: &Aggregation) -> Result<Vec<Kind>, Trouble> {
     let mut kinds = Vec::new();
     for function in &aggregation.agg_func {
         if function.children.len() != 1 && function.tp() != ExprType::Count {
-            return Err(invalid("a function of one argument"));
+            return Err(invalid("aggregate function must have exactly one argument"));
         }
         if matches!(function.tp(), ExprType::Count | ExprType::Avg) {
             kinds.push(Kind::Int);
@@ -32,7 +32,8 @@ pub(super) fn kinds(aggregation: &Aggregation) -> Result<Vec<Kind>, Trouble> {
     Ok(kinds)
 }
 
-/// Evaluates the arguments of a function. Sums are of the type that the function says: floats, unless it is an integer.
+/// Evaluates the arguments of an aggregate function. For SUM and AVG with a float result type, the
+/// argument is converted to a float.
 pub(super) fn arguments(
     eval: &mut Eval<'_>,
     function: &Expr,
@@ -45,7 +46,7 @@ pub(super) fn arguments(
     eval.values(&function.children, row)
 }
 
-/// What a function comes to over the arguments of a group's rows.
+/// Computes an aggregate function over the arguments of one group's rows.
 pub(super) fn fold(
     function: &Expr,
     rows: &[&[Value]],
@@ -63,10 +64,10 @@ pub(super) fn fold(
         ExprType::Min => values.min_by(|a, b| a.order(b)).cloned().unwrap_or(Value::Null),
         ExprType::Max => values.max_by(|a, b| a.order(b)).cloned().unwrap_or(Value::Null),
         ExprType::First if !ordered && rows.iter().any(|row| row[0] != rows[0][0]) => {
-            return Err(Trouble::Undecided("the first of rows without an order"));
+            return Err(Trouble::Undecided("FIRST over unordered rows"));
         }
         ExprType::First => rows[0][0].clone(),
-        other => return Err(invalid(format!("{other:?} of a group"))),
+        other => return Err(invalid(format!("unsupported aggregate function {other:?}"))),
     };
     Ok(vec![found])
 }
@@ -76,7 +77,7 @@ fn sum(values: &[&Value], ordered: bool) -> Result<Value, Trouble> {
     let mut was_too_large = false;
     for value in values {
         sum = match (sum, value) {
-            // A sum of integers is signed, whatever it is a sum of.
+            // An integer sum is signed, even for unsigned input.
             (_, Value::Int(int)) if !Kind::Int.has(*int) => {
                 return Err(Trouble::Value(OUT_OF_RANGE));
             }
@@ -88,17 +89,18 @@ fn sum(values: &[&Value], ordered: bool) -> Result<Value, Trouble> {
     }
     match sum {
         Value::Int(sum) if !Kind::Int.has(sum) => Err(Trouble::Value(OUT_OF_RANGE)),
-        Value::Int(_) if was_too_large => Err(Trouble::Undecided("a sum too large in between")),
-        Value::Real(sum) if !sum.is_finite() => Err(Trouble::Undecided("an infinite sum")),
-        // Without an order there is one sum only if nothing is rounded.
+        Value::Int(_) if was_too_large => Err(Trouble::Undecided("intermediate sum overflows")),
+        Value::Real(sum) if !sum.is_finite() => Err(Trouble::Undecided("float sum is infinite")),
+        // For unordered rows, the sum is deterministic only if no addition rounds.
         Value::Real(_) if !ordered && !values.iter().all(|value| is_short(value)) => {
-            Err(Trouble::Undecided("a sum of floats without an order"))
+            Err(Trouble::Undecided("float sum over unordered rows"))
         }
         sum => Ok(sum),
     }
 }
 
-/// Whether sums of some thousand of these are exact.
+/// Returns whether a float has few enough significant bits that thousands of such values sum
+/// exactly.
 fn is_short(value: &Value) -> bool {
     matches!(value, Value::Real(real) if (real * 1024.0).fract() == 0.0 && real.abs() < 1e9)
 }

@@ -1,9 +1,10 @@
-//! What a plan must answer, found row by row from the specification of the protocol and MySQL's manual, and without a line
-//! of the crate that is asked.
+//! A row-at-a-time reference implementation of plan execution. It follows the protocol
+//! specification and the MySQL manual, and shares no code with the crate under test.
 //!
-//! [`expect`] runs a plan over the entries of a table ([`table`]). Where more than one answer is right, what is expected
-//! says so: rows that tie may come in any order ([`Tie`]), some warnings are optional ([`Notes`]), and what no text
-//! decides is [`Trouble::Undecided`]. [`Expected::judge`] holds an answer against it.
+//! [`expect`] runs a plan over the entries of a [`table`], and [`Expected::check`] compares an
+//! actual outcome with the result. The expectation allows for every valid outcome. Tied rows may
+//! come in any order ([`Tie`]), some warnings are optional ([`Notes`]), and behaviour that neither
+//! document defines is [`Failure::Unspecified`].
 
 pub(crate) mod answer;
 pub(crate) mod eval;
@@ -24,28 +25,30 @@ use value::{Kind, Value};
 
 pub(crate) type Cells = Vec<Value>;
 
-/// Rows of which any `take` come next, in any order.
+/// A set of tied rows. Any `take` of them may come next, in any order.
 #[derive(Clone, Debug)]
 pub(crate) struct Tie {
     rows: Vec<Cells>,
     take: usize,
 }
 
-/// What a plan must answer.
+/// The expected outcome of a plan.
 #[derive(Clone, Debug)]
 pub(crate) struct Expected {
     kinds: Vec<Kind>,
     ties: Vec<Tie>,
-    /// Why there is no answer after these rows.
+    /// The reason why execution stops after the rows in `ties`, if any.
     pub(crate) trouble: Option<Trouble>,
-    /// Whether there is a lock where the plan may read.
+    /// Whether the requested ranges contain a lock.
     has_lock: bool,
-    /// Whether a limit ends the plan early: how far ahead one reads decides on the warnings.
+    /// Whether a limit ends the plan early. If so, the warnings depend on read-ahead and are not
+    /// checked.
     is_cut: bool,
     pub(crate) notes: Notes,
 }
 
-/// What a plan must answer over these ranges of a table, whose entries are in the order of keys. Others have `locked` keys.
+/// Computes the expected outcome of `plan` over `ranges`. `entries` must be in key order, and
+/// `locked` lists the keys locked by other transactions.
 pub(crate) fn expect(
     plan: &DagRequest,
     ranges: &[KeyRange],
@@ -73,7 +76,7 @@ pub(crate) fn expect(
         };
         let is_valid = !matches!(trouble, Trouble::Invalid(_));
         expected.trouble = Some(match plan.executors.iter().any(wants_nothing) && is_valid {
-            true => Trouble::Undecided("an error on the way to no rows"),
+            true => Trouble::Undecided("error in a plan with LIMIT 0"),
             false => trouble,
         });
     }
@@ -96,15 +99,15 @@ impl Expected {
         {
             (Some(scan), None) => (&scan.columns, scan.desc()),
             (None, Some(scan)) => (&scan.columns, scan.desc()),
-            _ => return Err(invalid("the first executor reads nothing")),
+            _ => return Err(invalid("first executor is not a scan")),
         };
         let is_handle = |column: &ColumnInfo| column.pk_handle() || column.column_id() == -1;
         for column in columns {
             let kind = Kind::of(column.tp(), column.flag() as u32);
-            self.kinds.push(kind.ok_or_else(|| invalid("a type that is not stored"))?);
+            self.kinds.push(kind.ok_or_else(|| invalid("unsupported column type"))?);
         }
         if ranges.is_empty() || ranges.iter().any(|range| range.end <= range.start) {
-            return Err(invalid("a range without keys"));
+            return Err(invalid("missing or empty key range"));
         }
         let mut ranges: Vec<_> = ranges.iter().collect();
         if desc {
@@ -150,7 +153,7 @@ impl Expected {
     }
 
     fn run(&mut self, executor: &Executor, flags: u64) -> Result<(), Trouble> {
-        let missing = || invalid("an executor without its message");
+        let missing = || invalid("executor is missing its message");
         match executor.tp() {
             ExecType::TypeSelection => {
                 let selection = executor.selection.as_ref().ok_or_else(missing)?;
@@ -170,11 +173,12 @@ impl Expected {
                 self.limit(executor.limit.as_ref().ok_or_else(missing)?.limit());
                 Ok(())
             }
-            other => Err(invalid(format!("{other:?} in the middle"))),
+            other => Err(invalid(format!("unexpected executor {other:?} after the scan"))),
         }
     }
 
-    /// Replaces rows by what `change` makes of them, up to the first that it fails for.
+    /// Applies `transform` to each row, dropping the row if it returns `None`. Stops at the first
+    /// row that fails.
     fn change(
         &mut self,
         flags: u64,
@@ -188,7 +192,7 @@ impl Expected {
                 match change(&mut eval, row) {
                     Ok(row) => rows.extend(row),
                     Err(_) if 1 < had => {
-                        return Err(Trouble::Undecided("an error in a row that ties"));
+                        return Err(Trouble::Undecided("error in a tied row"));
                     }
                     Err(trouble) => {
                         self.ties = ties;
@@ -198,7 +202,7 @@ impl Expected {
                 }
             }
             if tie.take < had && rows.len() < had {
-                return Err(Trouble::Undecided("a choice among rows that tie"));
+                return Err(Trouble::Undecided("filter after a limit that splits tied rows"));
             }
             let take = tie.take.min(rows.len());
             ties.push(Tie { rows, take });
@@ -212,12 +216,12 @@ impl Expected {
         self.change(flags, |eval, row| {
             let mut passes = true;
             for condition in conditions {
-                // After a NULL it is up to the implementation whether it looks at the other conditions.
+                // After a NULL condition, an implementation may skip the remaining conditions.
                 eval.optional = !passes;
                 match eval.passes(condition, &row) {
                     Ok(Some(false)) => return Ok(None),
                     Ok(is) => passes &= is.is_some(),
-                    Err(_) if !passes => return Err(Trouble::Undecided("an error after a NULL")),
+                    Err(_) if !passes => return Err(Trouble::Undecided("error after a NULL condition")),
                     Err(trouble) => return Err(trouble),
                 }
             }
@@ -237,7 +241,7 @@ impl Expected {
         let mut left = usize::try_from(limit).unwrap_or(usize::MAX);
         let before: usize = self.ties.iter().map(|tie| tie.take).sum();
         if left <= before {
-            // Whatever lies behind is not reached.
+            // The limit is reached first, so a later failure never occurs.
             self.trouble = None;
             self.is_cut = true;
         }
@@ -248,13 +252,14 @@ impl Expected {
         self.ties.retain(|tie| 0 < tie.take);
     }
 
-    /// All rows, for an executor that needs all before it gives the first, and whether their order is known.
+    /// Takes all rows as the input of a blocking executor. Also returns whether their order is
+    /// deterministic.
     fn all(&mut self) -> Result<(Vec<Cells>, bool), Trouble> {
         if let Some(trouble) = self.trouble.take() {
             return Err(trouble);
         }
         if self.ties.iter().any(|tie| tie.take < tie.rows.len()) {
-            return Err(Trouble::Undecided("a choice among rows that tie"));
+            return Err(Trouble::Undecided("blocking executor after a limit that splits tied rows"));
         }
         let ordered = self.ties.iter().all(|tie| tie.rows.len() == 1);
         let ties = std::mem::take(&mut self.ties);
@@ -265,7 +270,7 @@ impl Expected {
         let exprs: Vec<Expr> = top_n.order_by.iter().filter_map(|by| by.expr.clone()).collect();
         exprs.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
         if exprs.len() < top_n.order_by.len() {
-            return Err(invalid("an order by nothing"));
+            return Err(invalid("order-by item has no expression"));
         }
         let (rows, _) = self.all()?;
         let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
@@ -285,7 +290,7 @@ impl Expected {
             let rows = tied.iter().map(|(_, row)| row.clone()).collect();
             self.ties.push(Tie { rows, take: tied.len() });
         }
-        // All rows were looked at: a limit of rows that are there already cuts nothing off.
+        // TopN consumes its whole input, so its limit does not end the plan early unless it is 0.
         let is_cut = self.is_cut;
         self.limit(top_n.limit());
         self.is_cut = is_cut || top_n.limit() == 0;
@@ -315,7 +320,7 @@ impl Expected {
             let arguments = arguments.collect::<Result<_, _>>()?;
             let at = *known.entry(identity(&key)).or_insert(groups.len());
             if streamed && at + 1 < groups.len() {
-                return Err(Trouble::Undecided("groups in pieces"));
+                return Err(Trouble::Undecided("stream aggregation over unsorted input"));
             }
             if at == groups.len() {
                 groups.push((key, Vec::new()));
@@ -345,7 +350,7 @@ impl Expected {
     fn output(&mut self, offsets: &[u32]) -> Result<(), Trouble> {
         let offsets: Vec<_> = offsets.iter().map(|&at| at as usize).collect();
         if offsets.iter().any(|&at| self.kinds.len() <= at) {
-            return Err(invalid("there is no such column to answer"));
+            return Err(invalid("output offset is out of range"));
         }
         for row in self.ties.iter_mut().flat_map(|tie| &mut tie.rows) {
             *row = offsets.iter().map(|&at| row[at].clone()).collect();
@@ -356,7 +361,7 @@ impl Expected {
 }
 
 fn kind_or_invalid(expr: &Expr) -> Result<Kind, Trouble> {
-    kind_of(expr).ok_or_else(|| invalid("an expression without a type"))
+    kind_of(expr).ok_or_else(|| invalid("expression has no supported type"))
 }
 
 fn identity(values: &[Value]) -> Vec<u8> {
@@ -366,18 +371,18 @@ fn identity(values: &[Value]) -> Vec<u8> {
 }
 
 impl Expected {
-    /// Whether it depends on the implementation what comes back.
+    /// Returns whether the outcome is implementation-defined.
     pub(crate) fn is_undecided(&self) -> bool {
         matches!(self.trouble, Some(Trouble::Undecided(_)))
     }
 
-    /// Says what is wrong with an outcome.
+    /// Checks an actual outcome against the expectation, and describes any mismatch.
     pub(crate) fn judge(&self, outcome: &answer::Outcome) -> Result<(), String> {
         use answer::Outcome;
         match (&self.trouble, outcome) {
             (Some(Trouble::Undecided(_)), _) => Ok(()),
             (_, Outcome::Locked) if self.has_lock => Ok(()),
-            // Rows before the lock may have failed already.
+            // A row before the lock may have raised an error first.
             (Some(Trouble::Locked), Outcome::Fails { .. }) => Ok(()),
             (Some(Trouble::Value(code)), Outcome::Fails { code: found, .. }) if code == found => {
                 Ok(())
@@ -387,15 +392,15 @@ impl Expected {
                 self.compare_rows(&answer.rows)?;
                 self.compare_warnings(&answer.warnings)
             }
-            (None, other) => Err(format!("there is an answer, not {}", other.brief())),
-            (Some(trouble), other) => Err(format!("{trouble:?} is right, not {}", other.brief())),
+            (None, other) => Err(format!("expected rows, got {}", other.brief())),
+            (Some(trouble), other) => Err(format!("expected {trouble:?}, got {}", other.brief())),
         }
     }
 
     fn compare_rows(&self, rows: &[Cells]) -> Result<(), String> {
         let expected: usize = self.ties.iter().map(|tie| tie.take).sum();
         if rows.len() != expected {
-            return Err(format!("{expected} rows are right, not {}", rows.len()));
+            return Err(format!("expected {expected} rows, got {}", rows.len()));
         }
         let mut rest = rows;
         for tie in &self.ties {
@@ -410,7 +415,7 @@ impl Expected {
                     Some(left @ 1..) => *left -= 1,
                     _ => {
                         let shown: Vec<_> = tie.rows.iter().take(3).collect();
-                        return Err(format!("{row:?} is wrong; one of {shown:?} is right here"));
+                        return Err(format!("unexpected row {row:?}, expected one of {shown:?}"));
                     }
                 }
             }
@@ -425,7 +430,7 @@ impl Expected {
             let (least, found) = (of(sure), of(warnings));
             let most = least + of(&self.notes.more);
             if !self.is_cut && !(least..=most).contains(&found) {
-                return Err(format!("{least} to {most} warnings {code} are right, not {found}"));
+                return Err(format!("expected {least} to {most} warnings with code {code}, got {found}"));
             }
         }
         Ok(())

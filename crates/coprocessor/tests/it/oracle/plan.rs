@@ -1,4 +1,4 @@
-//! Plans, put together by hand as TinySQL puts them together.
+//! Helpers that build plans the way TinySQL does.
 
 use proto::tipb::{
     Aggregation, ByItem, ColumnInfo, DagRequest, ExecType, Executor, Expr, ExprType, FieldType,
@@ -10,10 +10,10 @@ use super::{
     value::{Kind, UNSIGNED, Value, comparable, flipped},
 };
 
-/// The flags of every SELECT: texts that are no numbers are warned of, not refused.
+/// The statement flags of a SELECT, in which truncation is a warning rather than an error.
 pub(crate) const SELECT: u64 = 226;
 
-/// The type of what is computed.
+/// Returns the field type of a computed value of the given kind.
 pub(crate) fn field_type(kind: Kind) -> FieldType {
     let (tp, flag) = match kind {
         Kind::Int => (8, 128),
@@ -24,18 +24,17 @@ pub(crate) fn field_type(kind: Kind) -> FieldType {
     FieldType { tp: Some(tp), flag: Some(flag), ..FieldType::default() }
 }
 
-/// What an expression is said to have.
+/// Returns the kind of an expression's declared type.
 pub(crate) fn kind_of(expr: &Expr) -> Option<Kind> {
     let field_type = expr.field_type.as_ref()?;
     Kind::of(field_type.tp(), field_type.flag())
 }
 
-/// The column at a position of what comes before.
+/// Builds a reference to the input column at offset `at`.
 pub(crate) fn column(at: usize, field_type: FieldType) -> Expr {
     leaf(ExprType::ColumnRef, &flipped(at as i64), field_type)
 }
 
-/// A constant.
 pub(crate) fn constant(value: &Value, kind: Kind) -> Expr {
     let field_type = field_type(kind);
     match value {
@@ -63,7 +62,7 @@ fn leaf(tp: ExprType, val: &[u8], field_type: FieldType) -> Expr {
     }
 }
 
-/// A function of rows.
+/// Builds a scalar function call.
 pub(crate) fn call(sig: ScalarFuncSig, kind: Kind, children: Vec<Expr>) -> Expr {
     Expr {
         tp: Some(ExprType::ScalarFunc.into()),
@@ -74,12 +73,12 @@ pub(crate) fn call(sig: ScalarFuncSig, kind: Kind, children: Vec<Expr>) -> Expr 
     }
 }
 
-/// A function of groups.
+/// Builds an aggregate function call.
 pub(crate) fn aggregate(tp: ExprType, field_type: FieldType, children: Vec<Expr>) -> Expr {
     Expr { tp: Some(tp.into()), children, field_type: Some(field_type), ..Expr::default() }
 }
 
-/// The number of rows.
+/// Builds `COUNT(1)`.
 pub(crate) fn count() -> Expr {
     aggregate(ExprType::Count, field_type(Kind::Int), vec![int(1)])
 }
@@ -93,7 +92,7 @@ pub(crate) fn table_scan(table: i64, columns: Vec<ColumnInfo>, desc: bool) -> Ex
     Executor { tbl_scan: Some(scan), ..executor(ExecType::TypeTableScan) }
 }
 
-/// A scan of an index, with the handle as the last column if `with_handle`.
+/// Builds an index scan. If `with_handle` is set, the handle is the last column.
 pub(crate) fn index_scan(table: &Table, index: &Index, with_handle: bool, desc: bool) -> Executor {
     let mut columns: Vec<_> =
         index.columns.iter().map(|&at| table.columns[at].info(false)).collect();
@@ -118,7 +117,8 @@ pub(crate) fn projection(exprs: Vec<Expr>) -> Executor {
     Executor { projection: Some(Projection { exprs }), ..executor(ExecType::TypeProjection) }
 }
 
-/// An aggregation; `streamed` promises that the rows of a group come one after the other.
+/// Builds an aggregation. If `streamed` is set, the rows of each group must be adjacent in the
+/// input.
 pub(crate) fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>, streamed: bool) -> Executor {
     let tp = if streamed { ExecType::TypeStreamAgg } else { ExecType::TypeAggregation };
     let aggregation = Aggregation { group_by, agg_func, streamed: Some(streamed) };
@@ -135,7 +135,7 @@ pub(crate) fn limit(limit: u64) -> Executor {
     Executor { limit: Some(Limit { limit: Some(limit) }), ..executor(ExecType::TypeLimit) }
 }
 
-/// A chain that answers these columns of its last executor.
+/// Builds a DAG request that returns the columns at `offsets` from its last executor.
 pub(crate) fn plan(
     executors: Vec<Executor>,
     offsets: impl IntoIterator<Item = usize>,
@@ -144,13 +144,13 @@ pub(crate) fn plan(
         executors,
         flags: Some(SELECT),
         output_offsets: offsets.into_iter().map(|at| at as u32).collect(),
-        // Answers are to spell out all warnings, and not the first ones only.
+        // Raise the warning limit so that responses list all warnings.
         max_warning_count: Some(65_535),
         ..DagRequest::default()
     }
 }
 
-/// Columns as a scan of their table is told of them.
+/// Returns the `ColumnInfo` of every column, for a table scan.
 pub(crate) fn infos(table: &Table) -> Vec<ColumnInfo> {
     let info = |(at, column): (usize, &Column)| column.info(table.handle == Some(at));
     table.columns.iter().enumerate().map(info).collect()

@@ -1,17 +1,17 @@
-//! Tables, and the keys and values that TinySQL makes of their rows.
+//! Test tables, and an independent implementation of TinySQL's row and index encoding.
 
 use proto::tipb::{ColumnInfo, FieldType};
 use types::KeyRange;
 
 use super::value::{Kind, Value, comparable, flipped, write_varint};
 
-/// A column. Its type is told by MySQL's numbers.
+/// A column definition, with a MySQL type code and flags.
 #[derive(Clone, Debug)]
 pub(crate) struct Column {
     pub(crate) id: i64,
     pub(crate) tp: i32,
     pub(crate) flag: u32,
-    /// What rows have that are older than the column.
+    /// The value for rows written before the column was added.
     pub(crate) default: Value,
 }
 
@@ -19,7 +19,7 @@ pub(crate) struct Column {
 pub(crate) struct Index {
     pub(crate) id: i64,
     pub(crate) unique: bool,
-    /// Positions in the table.
+    /// The offsets of the indexed columns in the table.
     pub(crate) columns: Vec<usize>,
 }
 
@@ -27,56 +27,57 @@ pub(crate) struct Index {
 pub(crate) struct Table {
     pub(crate) id: i64,
     pub(crate) columns: Vec<Column>,
-    /// The position of the column that is the key, if one is. Otherwise rows have numbers that nobody sees.
+    /// The offset of the primary key column that serves as the handle. If `None`, rows have a
+    /// hidden row id.
     pub(crate) handle: Option<usize>,
     pub(crate) indexes: Vec<Index>,
 }
 
-/// How a row is written.
+/// The row encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Format {
-    /// As long as its columns need.
+    /// Row format v2, with wide ids and offsets only when needed.
     New,
-    /// With wide ids and offsets, whether they are needed or not.
+    /// Row format v2, always with wide ids and offsets.
     Large,
-    /// As TiDB wrote rows before there was any other format.
+    /// Row format v1, written by early TiDB versions.
     Old,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
     pub(crate) handle: i64,
-    /// `None`: the row is older than the column.
+    /// The column values. `None` means that the row was written before the column was added.
     pub(crate) values: Vec<Option<Value>>,
     pub(crate) format: Format,
 }
 
-/// A key and its value, and what they say.
+/// An encoded key-value pair together with its decoded contents.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
     pub(crate) handle: i64,
-    /// By the ids of the columns. Those that the row is older than are not there.
+    /// The values by column id. Omits columns added after the row was written.
     pub(crate) columns: Vec<(i64, Value)>,
 }
 
 impl Column {
-    /// A column without a default.
+    /// Creates a column without a default value.
     pub(crate) fn new(id: i64, tp: i32, flag: u32) -> Column {
         Column { id, tp, flag, default: Value::Null }
     }
 
     pub(crate) fn kind(&self) -> Kind {
-        Kind::of(self.tp, self.flag).expect("tables have columns that TinySQL stores")
+        Kind::of(self.tp, self.flag).expect("column type must be supported by TinySQL")
     }
 
-    /// The type of expressions that refer to it.
+    /// Returns the field type for references to this column.
     pub(crate) fn field_type(&self) -> FieldType {
         FieldType { tp: Some(self.tp), flag: Some(self.flag), ..FieldType::default() }
     }
 
-    /// The column as scans are told of it.
+    /// Returns the `ColumnInfo` that describes this column in a scan.
     pub(crate) fn info(&self, is_handle: bool) -> ColumnInfo {
         let mut default = Vec::new();
         if self.default != Value::Null {
@@ -94,7 +95,7 @@ impl Column {
 }
 
 impl Table {
-    /// The handle as a column: the one that is the key, or the one that nobody sees.
+    /// Returns the handle column: the primary key column or the hidden row id.
     pub(crate) fn handle_column(&self) -> Column {
         match self.handle {
             Some(at) => self.columns[at].clone(),
@@ -102,7 +103,7 @@ impl Table {
         }
     }
 
-    /// What a row has in a column.
+    /// Returns a row's value in a column, taking the handle and the default value into account.
     pub(crate) fn value(&self, row: &Row, column: usize) -> Value {
         let Column { default, .. } = &self.columns[column];
         if self.handle == Some(column) {
@@ -111,7 +112,7 @@ impl Table {
         row.values[column].clone().unwrap_or_else(|| default.clone())
     }
 
-    /// All that is stored of some rows, in the order of keys.
+    /// Returns the records and index entries of `rows`, in key order.
     pub(crate) fn entries(&self, rows: &[Row]) -> Vec<Entry> {
         let records = rows.iter().map(|row| self.record(row));
         let of_index = |index| rows.iter().map(move |row| self.index_entry(index, row));
@@ -121,7 +122,7 @@ impl Table {
         entries
     }
 
-    /// What is stored of a row, without its indexes.
+    /// Encodes the table record of a row.
     pub(crate) fn record(&self, row: &Row) -> Entry {
         let mut cells = Vec::new();
         for (at, column) in self.columns.iter().enumerate() {
@@ -137,7 +138,7 @@ impl Table {
         Entry { key: record_key(self.id, row.handle), value, handle: row.handle, columns }
     }
 
-    /// What an index has of a row.
+    /// Encodes a row's entry in `index`.
     pub(crate) fn index_entry(&self, index: &Index, row: &Row) -> Entry {
         let mut key = index_prefix(self.id, index.id);
         let mut columns = Vec::new();
@@ -156,12 +157,12 @@ impl Table {
     }
 }
 
-/// What a handle is as a value of its column.
+/// Converts a handle to a value with the signedness of its column.
 pub(crate) fn handle_value(handle: i64, kind: Kind) -> Value {
     Value::Int(if kind == Kind::Uint { i128::from(handle as u64) } else { handle.into() })
 }
 
-/// What comes before all handles of a table.
+/// Returns the common prefix of a table's record keys.
 pub(crate) fn record_prefix(table: i64) -> Vec<u8> {
     [b"t", &flipped(table)[..], b"_r"].concat()
 }
@@ -170,23 +171,23 @@ pub(crate) fn record_key(table: i64, handle: i64) -> Vec<u8> {
     [&record_prefix(table)[..], &flipped(handle)].concat()
 }
 
-/// What comes before all values of an index.
+/// Returns the common prefix of an index's keys.
 pub(crate) fn index_prefix(table: i64, index: i64) -> Vec<u8> {
     [b"t", &flipped(table)[..], b"_i", &flipped(index)].concat()
 }
 
-/// All rows of a table, as TinySQL asks for them.
+/// Returns the range that TinySQL uses for a full table scan.
 pub(crate) fn all_records(table: i64) -> KeyRange {
     KeyRange::new(record_key(table, i64::MIN), [&record_key(table, i64::MAX)[..], b"\0"].concat())
 }
 
-/// All entries of an index, as TinySQL asks for them.
+/// Returns the range that TinySQL uses for a full index scan.
 pub(crate) fn all_entries(table: i64, index: i64) -> KeyRange {
     let prefix = index_prefix(table, index);
     KeyRange::new([&prefix[..], b"\0"].concat(), [&prefix[..], b"\xfb"].concat())
 }
 
-/// A key, or all that begin with it, as TinySQL asks for them.
+/// Returns TinySQL's point range for `key`, which covers all keys with that prefix.
 pub(crate) fn point(key: Vec<u8>) -> KeyRange {
     let mut end = key.clone();
     for byte in end.iter_mut().rev() {
@@ -205,7 +206,7 @@ fn old_row(cells: &[(i64, Kind, Value)]) -> Vec<u8> {
         write_varint(*id, &mut out);
         value.write_value(*kind, &mut out);
     }
-    // A row without columns is one NULL.
+    // A row without columns is encoded as a single NULL.
     if out.is_empty() { vec![0] } else { out }
 }
 
@@ -240,7 +241,8 @@ fn new_row(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
     out
 }
 
-/// An integer in as few of 1, 2, 4 or 8 bytes as have it, of which `sign` bits tell the sign.
+/// Appends an integer in the smallest of 1, 2, 4 or 8 bytes that holds it. `sign` is 1 for signed
+/// integers and 0 for unsigned ones.
 fn shortest(int: u64, sign: u32, out: &mut Vec<u8>) {
     let has = |bytes: &usize| {
         let unused = 64 - 8 * *bytes as u32;
@@ -251,6 +253,6 @@ fn shortest(int: u64, sign: u32, out: &mut Vec<u8>) {
         };
         back == int
     };
-    let bytes = [1, 2, 4, 8].into_iter().find(has).expect("eight bytes have every integer");
+    let bytes = [1, 2, 4, 8].into_iter().find(has).expect("every integer must fit in 8 bytes");
     out.extend(&int.to_le_bytes()[..bytes]);
 }

@@ -1,9 +1,9 @@
-//! Values, and the bytes that TinySQL makes of them. Nothing here comes from the crate under test: what both had in common,
-//! both could have wrong alike.
+//! Oracle values and their TinySQL datum encoding. This deliberately shares no code with the crate
+//! under test, because a bug in shared code would go undetected.
 
 use std::cmp::Ordering;
 
-/// A value. An integer is the number that it means, whatever the width and the sign of its column.
+/// A SQL value. Integers hold their numeric value, regardless of the column's width and signedness.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Value {
     Null,
@@ -12,7 +12,7 @@ pub(crate) enum Value {
     Text(Vec<u8>),
 }
 
-/// What a column or an expression has, besides NULL.
+/// The type of a column's or expression's non-NULL values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Int,
@@ -21,15 +21,16 @@ pub(crate) enum Kind {
     Text,
 }
 
-/// MySQL's flag of unsigned columns.
+/// MySQL's `UNSIGNED` column flag.
 pub(crate) const UNSIGNED: u32 = 32;
-/// MySQL's number of the type YEAR.
+/// MySQL type code for YEAR.
 pub(crate) const YEAR: i32 = 13;
-/// MySQL's number of the type BIT, of which no expression is ever sent.
+/// MySQL type code for BIT. TinySQL never pushes down expressions of this type.
 pub(crate) const BIT: i32 = 16;
 
 impl Kind {
-    /// What columns of a type of MySQL have. `None`: the type is not among those that TinySQL stores.
+    /// Returns the kind for a MySQL type code and flags, or `None` if TinySQL does not support the
+    /// type.
     pub(crate) fn of(tp: i32, flag: u32) -> Option<Kind> {
         match tp {
             1 | 2 | 3 | 8 | 9 | YEAR if flag & UNSIGNED != 0 => Some(Kind::Uint),
@@ -41,7 +42,7 @@ impl Kind {
         }
     }
 
-    /// Whether a number can be one of these.
+    /// Returns whether `int` is in range for this kind.
     pub(crate) fn has(self, int: i128) -> bool {
         match self {
             Kind::Int => i64::try_from(int).is_ok(),
@@ -56,17 +57,17 @@ impl Value {
         Value::Text(text.as_bytes().to_vec())
     }
 
-    /// The order of MySQL: NULL first, texts byte by byte.
+    /// Compares values as MySQL does, with NULL first and strings compared bytewise.
     pub(crate) fn order(&self, other: &Value) -> Ordering {
         match (self, other) {
             (Value::Int(a), Value::Int(b)) => a.cmp(b),
-            (Value::Real(a), Value::Real(b)) => a.partial_cmp(b).expect("no value is NaN"),
+            (Value::Real(a), Value::Real(b)) => a.partial_cmp(b).expect("test values must not be NaN"),
             (Value::Text(a), Value::Text(b)) => a.cmp(b),
             _ => (*self != Value::Null).cmp(&(*other != Value::Null)),
         }
     }
 
-    /// Appends bytes that are the same for equal values, and for no others.
+    /// Appends a canonical encoding. Two values have the same encoding exactly when they are equal.
     pub(crate) fn identify(&self, out: &mut Vec<u8>) {
         match self {
             Value::Null => out.push(0),
@@ -86,7 +87,7 @@ impl Value {
         }
     }
 
-    /// The form of keys, which sorts as values do.
+    /// Appends the memcomparable encoding used in keys.
     pub(crate) fn write_key(&self, kind: Kind, out: &mut Vec<u8>) {
         match self {
             Value::Null => out.push(0),
@@ -117,7 +118,7 @@ impl Value {
         }
     }
 
-    /// The form of answers, defaults and rows of the old format.
+    /// Appends the compact encoding used in responses, default values and v1 rows.
     pub(crate) fn write_value(&self, kind: Kind, out: &mut Vec<u8>) {
         match self {
             Value::Text(text) => {
@@ -137,7 +138,7 @@ impl Value {
         }
     }
 
-    /// Takes a value in either form from the front.
+    /// Decodes one datum in either encoding and advances `bytes` past it.
     pub(crate) fn read(bytes: &mut &[u8]) -> Result<Value, String> {
         Ok(match take::<1>(bytes)?[0] {
             0 => Value::Null,
@@ -145,7 +146,7 @@ impl Value {
                 let mut text = Vec::new();
                 loop {
                     let group = take::<9>(bytes)?;
-                    let used = usize::from(group[8].checked_sub(247).ok_or("no marker")?);
+                    let used = usize::from(group[8].checked_sub(247).ok_or("invalid group marker")?);
                     text.extend(&group[..used.min(8)]);
                     if used < 8 {
                         break Value::Text(text);
@@ -153,8 +154,8 @@ impl Value {
                 }
             }
             2 => {
-                let len = usize::try_from(unzigzag(read_uvarint(bytes)?)).map_err(|_| "length")?;
-                let (text, rest) = bytes.split_at_checked(len).ok_or("a text is cut short")?;
+                let len = usize::try_from(unzigzag(read_uvarint(bytes)?)).map_err(|_| "negative string length")?;
+                let (text, rest) = bytes.split_at_checked(len).ok_or("truncated string")?;
                 *bytes = rest;
                 Value::Text(text.to_vec())
             }
@@ -163,17 +164,18 @@ impl Value {
             5 => Value::Real(from_comparable(u64::from_be_bytes(take(bytes)?))),
             8 => Value::Int(unzigzag(read_uvarint(bytes)?).into()),
             9 => Value::Int(read_uvarint(bytes)?.into()),
-            flag => return Err(format!("a datum with flag {flag}")),
+            flag => return Err(format!("unknown datum flag {flag}")),
         })
     }
 }
 
-/// An integer in eight bytes that sort as it does.
+/// Returns the memcomparable encoding of a signed integer.
 pub(crate) fn flipped(int: i64) -> [u8; 8] {
     (int ^ i64::MIN).to_be_bytes()
 }
 
-/// A number that sorts as the float does. Both zeros are one.
+/// Maps a float to an integer with the same sort order. Positive and negative zero map to the same
+/// integer.
 pub(crate) fn comparable(real: f64) -> u64 {
     if 0.0 <= real { real.to_bits() | 1 << 63 } else { !real.to_bits() }
 }
@@ -204,14 +206,14 @@ fn read_uvarint(bytes: &mut &[u8]) -> Result<u64, String> {
         let byte = take::<1>(bytes)?[0];
         int |= u128::from(byte & 127) << shift;
         if byte < 128 {
-            return u64::try_from(int).map_err(|_| "a number is too long".into());
+            return u64::try_from(int).map_err(|_| "varint overflows 64 bits".into());
         }
     }
-    Err("a number has no end".into())
+    Err("unterminated varint".into())
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], String> {
-    let (taken, rest) = bytes.split_first_chunk().ok_or("a value is cut short")?;
+    let (taken, rest) = bytes.split_first_chunk().ok_or("truncated datum")?;
     *bytes = rest;
     Ok(*taken)
 }

@@ -1,4 +1,4 @@
-//! From a line of a script to a plan.
+//! Parses golden script commands into plans.
 
 use coprocessor::codec::{datum::Datum, key};
 use proto::tipb::{
@@ -10,11 +10,11 @@ use types::KeyRange;
 use super::Fallible;
 use super::store::{self, INDEX_A, INDEX_B, TABLE};
 
-/// A plan and the ranges that it reads.
+/// Parses a command into a plan and the key ranges to scan.
 pub(crate) fn plan(line: &str) -> Fallible<(DagRequest, Vec<KeyRange>)> {
     let mut stages = line.split('|').map(str::trim);
-    let (scan, ranges, mut columns) = scan(stages.next().ok_or("an empty line")?)?;
-    // Truncation is worth a warning, as in every SELECT.
+    let (scan, ranges, mut columns) = scan(stages.next().ok_or("empty command")?)?;
+    // Use the flags of a SELECT, in which truncation is a warning.
     let mut plan = DagRequest { executors: vec![scan], flags: Some(226), ..DagRequest::default() };
     let mut answered = None;
     for stage in stages {
@@ -40,7 +40,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
         "t" => None,
         "ia" => Some(INDEX_A),
         "ub" => Some(INDEX_B),
-        _ => return Err(format!("there is no table and no index {name}").into()),
+        _ => return Err(format!("unknown table or index {name}").into()),
     };
     let table_id = Some(TABLE);
     let executor = match index_id {
@@ -90,7 +90,8 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
     Ok((executor, ranges, names))
 }
 
-/// An executor behind the scan; `columns` are the names of what it reads, and then of what it gives.
+/// Parses an executor after the scan. `columns` holds the input column names, and is updated to the
+/// output column names.
 fn executor(word: &str, rest: &str, columns: &mut Vec<String>) -> Fallible<Executor> {
     let numbered = |count: usize| (0..count).map(|nth| format!("${nth}")).collect();
     let mut executor = Executor::default();
@@ -116,7 +117,7 @@ fn executor(word: &str, rest: &str, columns: &mut Vec<String>) -> Fallible<Execu
             if word == "group" { ExecType::TypeAggregation } else { ExecType::TypeStreamAgg }
         }
         "top" => {
-            let (limit, mut order) = rest.split_once(" by ").ok_or("top N by ...")?;
+            let (limit, mut order) = rest.split_once(" by ").ok_or("expected `top N by ...`")?;
             let mut order_by = Vec::new();
             while !order.is_empty() {
                 let expr = Some(expression(&mut order, columns)?);
@@ -131,13 +132,13 @@ fn executor(word: &str, rest: &str, columns: &mut Vec<String>) -> Fallible<Execu
             executor.limit = Some(Limit { limit: Some(rest.parse()?) });
             ExecType::TypeLimit
         }
-        _ => return Err(format!("there is no executor {word}").into()),
+        _ => return Err(format!("unknown executor {word}").into()),
     };
     executor.tp = Some(tp.into());
     Ok(executor)
 }
 
-/// Expressions with commas between them.
+/// Parses a comma-separated list of expressions.
 fn expressions(text: &str, columns: &[String]) -> Fallible<Vec<Expr>> {
     let mut rest = text.trim();
     let mut expressions = Vec::new();
@@ -148,10 +149,11 @@ fn expressions(text: &str, columns: &[String]) -> Fallible<Vec<Expr>> {
     Ok(expressions)
 }
 
-/// Takes an expression from the front: a column, a constant, or `Signature(operand, operand)`.
+/// Parses one expression and advances `rest` past it. An expression is a column, a constant or
+/// `Signature(operand, operand)`.
 fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
     let len = if let Some(text) = rest.strip_prefix('\'') {
-        text.find('\'').ok_or("a text has no end")? + 2
+        text.find('\'').ok_or("unterminated string literal")? + 2
     } else {
         rest.find([',', '(', ')', ' ']).unwrap_or(rest.len())
     };
@@ -164,7 +166,7 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
             children.push(expression(rest, columns)?);
             *rest = rest.strip_prefix(',').unwrap_or(rest).trim_start();
             if rest.is_empty() {
-                return Err(format!("{word} is not closed").into());
+                return Err(format!("missing closing parenthesis in call to {word}").into());
             }
         }
         *rest = &rest[1..];
@@ -172,7 +174,7 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
             Some(aggregate) => (aggregate, None),
             None => {
                 let signature = ScalarFuncSig::from_str_name(word);
-                let signature = signature.ok_or_else(|| format!("there is no function {word}"))?;
+                let signature = signature.ok_or_else(|| format!("unknown function {word}"))?;
                 (ExprType::ScalarFunc, Some(signature.into()))
             }
         };
@@ -190,18 +192,18 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
         (ExprType::Int64, ordered(int).to_vec())
     } else {
         let mut datum = Vec::new();
-        Datum::Real(word.parse().map_err(|_| format!("what is {word}?"))?).write_key(&mut datum);
+        Datum::Real(word.parse().map_err(|_| format!("unknown column or invalid constant {word}"))?).write_key(&mut datum);
         (ExprType::Float64, datum[1..].to_vec())
     };
     Ok(Expr { tp: Some(tp.into()), val: Some(val.into()), ..Expr::default() })
 }
 
-/// An integer in bytes that are ordered as it is.
+/// Returns the memcomparable encoding of a signed integer.
 fn ordered(int: i64) -> [u8; 8] {
     (int ^ i64::MIN).to_be_bytes()
 }
 
 pub(crate) fn hex(text: &str) -> Fallible<Vec<u8>> {
-    let byte = |at| Ok(u8::from_str_radix(text.get(at..at + 2).ok_or("half a byte")?, 16)?);
+    let byte = |at| Ok(u8::from_str_radix(text.get(at..at + 2).ok_or("odd number of hex digits")?, 16)?);
     (0..text.len()).step_by(2).map(byte).collect()
 }

@@ -1,4 +1,4 @@
-//! The table of the scripts, in memory.
+//! The in-memory table used by the golden scripts.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,24 +14,24 @@ pub(crate) const TABLE: i64 = 24;
 pub(crate) const INDEX_A: i64 = 1;
 pub(crate) const INDEX_B: i64 = 2;
 
-/// Names and MySQL's types and flags. The ids are the places, from one on.
+/// The name, MySQL type code and flags of each column. Column ids are the positions, starting at 1.
 const COLUMNS: [(&str, i32, i32); 6] =
     [("id", 8, 3), ("a", 3, 8), ("b", 15, 4), ("c", 5, 0), ("u", 8, 32), ("d", 1, 0)];
 
-/// Everything that is stored, and how it was read.
+/// An in-memory [`Source`] that counts its accesses.
 #[derive(Default)]
 pub(crate) struct Store {
     pairs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// What is left of the range that is read.
+    /// The unread part of the current range.
     range: Option<(KeyRange, Direction)>,
     last: Option<(Vec<u8>, Vec<u8>)>,
     trace: BTreeMap<&'static str, usize>,
 }
 
-/// A column as a scan names it.
+/// Returns the `ColumnInfo` of the named column.
 pub(crate) fn column(name: &str) -> Fallible<ColumnInfo> {
     let at = COLUMNS.iter().position(|(column, _, _)| *column == name);
-    let at = at.ok_or_else(|| format!("there is no column {name}"))?;
+    let at = at.ok_or_else(|| format!("unknown column {name}"))?;
     let mut default = Vec::new();
     if name == "d" {
         Datum::Int(7).write_value(&mut default);
@@ -46,7 +46,7 @@ pub(crate) fn column(name: &str) -> Fallible<ColumnInfo> {
     })
 }
 
-/// All records, or all entries of the index, that a plan reads.
+/// Returns the key range of the whole table or index that a plan scans.
 pub(crate) fn all_of(plan: &DagRequest) -> KeyRange {
     let start = match &plan.executors[0].idx_scan {
         Some(scan) => key::index_key(scan.table_id(), scan.index_id(), &[], None),
@@ -57,13 +57,13 @@ pub(crate) fn all_of(plan: &DagRequest) -> KeyRange {
 }
 
 impl Store {
-    /// Adds a row: its handle, then `column=value`.
+    /// Inserts a row, given as its handle followed by `column=value` pairs.
     pub(crate) fn add(&mut self, row: &str) -> Fallible<()> {
         let (mut writer, mut a, mut b) = (RowWriter::new(), Datum::Null, Datum::Null);
         let (handle, cells) = row.split_once(' ').unwrap_or((row, ""));
         let handle: i64 = handle.parse()?;
         for cell in cells.split_whitespace() {
-            let (name, value) = cell.split_once('=').ok_or("a cell is column=value")?;
+            let (name, value) = cell.split_once('=').ok_or("expected column=value")?;
             let id = column(name)?.column_id() as u32;
             match (name, value) {
                 (_, "NULL") => writer.null(id),
@@ -92,7 +92,7 @@ impl Store {
         Ok(())
     }
 
-    /// How the store was asked since the last time.
+    /// Returns the formatted access counts and resets them.
     pub(crate) fn take_trace(&mut self) -> String {
         let trace = std::mem::take(&mut self.trace);
         let trace: Vec<_> = trace.iter().map(|(what, count)| format!("{what}: {count}")).collect();
@@ -112,7 +112,7 @@ impl Source for Store {
     }
 
     fn next(&mut self) -> Result<Option<(&[u8], &[u8])>> {
-        let (range, direction) = self.range.as_mut().expect("a range was sought");
+        let (range, direction) = self.range.as_mut().expect("seek must be called before next");
         let end =
             if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end[..]) };
         if range.is_empty() {

@@ -1,4 +1,4 @@
-//! Dice.
+//! A seeded generator of random test data.
 
 use fastrand::Rng;
 
@@ -6,11 +6,11 @@ use crate::oracle::value::{BIT, Kind, Value, YEAR};
 
 pub(crate) struct Draw {
     pub(super) rng: Rng,
-    /// Whether numbers are extreme now and then. Where they are, much overflows.
+    /// Whether to generate occasional extreme values, which often cause overflows.
     pub(super) is_wild: bool,
 }
 
-/// Texts that are equal, that are almost equal, that are numbers, and that look like some.
+/// Sample strings, including near-duplicates, valid numbers and malformed numbers.
 const TEXTS: [&str; 24] = [
     "",
     "a",
@@ -45,12 +45,12 @@ impl Draw {
         Draw { rng, is_wild }
     }
 
-    /// Dice for rows without extreme numbers.
+    /// Creates a generator that produces no extreme values.
     pub(crate) fn tame(seed: u64) -> Draw {
         Draw { rng: Rng::with_seed(seed), is_wild: false }
     }
 
-    /// True so many times of a hundred.
+    /// Returns true with the given probability in percent.
     pub(super) fn percent(&mut self, percent: u32) -> bool {
         self.rng.u32(..100) < percent
     }
@@ -59,7 +59,7 @@ impl Draw {
         &of[self.rng.usize(..of.len())]
     }
 
-    /// A value that a column of this type may have.
+    /// Generates a valid value for a column of this type.
     pub(super) fn value(&mut self, tp: i32, kind: Kind) -> Value {
         match kind {
             Kind::Int | Kind::Uint => Value::Int(self.int(tp, kind == Kind::Uint)),
@@ -70,7 +70,8 @@ impl Draw {
             Kind::Real => Value::Real(self.real()),
             Kind::Text if self.percent(3) => Value::Text(vec![255; self.rng.usize(..400)]),
             Kind::Text => {
-                // What looks like a number takes its part in comparisons with some.
+                // Malformed numbers affect numeric comparisons, so generate them only along with
+                // extreme values.
                 let texts = if self.is_wild { &TEXTS[..] } else { &TEXTS[..17] };
                 let text = *self.one(texts);
                 Value::text(text)

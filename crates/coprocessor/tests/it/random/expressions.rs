@@ -1,4 +1,5 @@
-//! Expressions of every function that is pushed down, typed as TinySQL types them.
+//! Generates random expressions that cover every pushed-down function, typed as TinySQL would type
+//! them.
 
 use proto::tipb::{Expr, FieldType, ScalarFuncSig as Sig};
 
@@ -8,7 +9,7 @@ use crate::oracle::{
     value::{BIT, Kind, Value},
 };
 
-/// The same function for integers, floats and texts.
+/// The integer, float and string signatures of one function.
 type Family = [Sig; 3];
 
 const COMPARISONS: [Family; 6] = [
@@ -37,7 +38,7 @@ impl Draw {
         *self.one(&[Kind::Int, Kind::Int, Kind::Uint, Kind::Real, Kind::Text])
     }
 
-    /// An expression over columns of these types.
+    /// Generates an expression of the given kind over input columns of the given types.
     pub(super) fn expr(&mut self, kind: Kind, columns: &[FieldType], depth: u32) -> Expr {
         if depth == 0 || self.percent(25) {
             return self.leaf(kind, columns);
@@ -115,7 +116,8 @@ impl Draw {
         }
     }
 
-    /// A function and its arguments, which are all integers, all numbers or all texts.
+    /// Picks a signature from `family` and generates `count` arguments that are all integers, all
+    /// numbers or all strings.
     fn alike(
         &mut self,
         family: Family,
@@ -137,7 +139,8 @@ impl Draw {
         self.expr(kind, columns, depth)
     }
 
-    /// What may stand where a float is wanted: TinySQL has no casts.
+    /// Generates an argument for a float parameter. It may be of any kind, because TinySQL inserts
+    /// no casts.
     fn number(&mut self, columns: &[FieldType], depth: u32) -> Expr {
         let kinds = [Kind::Real, Kind::Real, Kind::Real, Kind::Real, Kind::Int, Kind::Uint];
         let kind = if self.percent(6) { Kind::Text } else { *self.one(&kinds) };

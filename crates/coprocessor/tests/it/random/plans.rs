@@ -1,4 +1,4 @@
-//! Chains of executors, and the ranges that they are run over.
+//! Generates random executor chains and key ranges.
 
 use proto::tipb::{ColumnInfo, Executor, Expr, ExprType, FieldType};
 use types::KeyRange;
@@ -29,7 +29,8 @@ impl Draw {
             let message = scan.idx_scan.as_mut().unwrap();
             scanned = message.columns.clone();
             if ranges.len() == 1 {
-                // Only who looks for whole values says so.
+                // TinySQL sets `unique` only for lookups of complete index values, so it may be
+                // unset for a unique index.
                 message.unique = Some(index.unique && self.percent(50));
             }
             executors.push(scan);
@@ -72,7 +73,7 @@ impl Draw {
         vec![self.one(entries).key.clone()]
     }
 
-    /// Ranges that are in order and share no key.
+    /// Generates sorted, non-overlapping key ranges.
     fn ranges(&mut self, mut entries: Vec<Entry>, all: KeyRange) -> Vec<KeyRange> {
         entries.sort_by(|a, b| a.key.cmp(&b.key));
         if entries.is_empty() || self.percent(40) {
@@ -82,11 +83,11 @@ impl Draw {
         for _ in 0..*self.one(&[1, 1, 1, 2, 3, 10, 100]) {
             let Entry { mut key, value, .. } = self.one(&entries).clone();
             if value == b"0" {
-                // All entries of an index that have these values.
+                // Strip the handle to cover all index entries with these values.
                 key.truncate(key.len() - 9);
             }
             if self.percent(10) {
-                // Often nothing is there.
+                // Perturb the key, so that it often matches nothing.
                 *key.last_mut().unwrap() ^= 1;
             }
             ranges.push(match self.rng.u8(..10) {
@@ -106,7 +107,7 @@ impl Draw {
         if disjoint.is_empty() { vec![all] } else { disjoint }
     }
 
-    /// One more executor, or two that belong together.
+    /// Generates the next executor, or a sort followed by a stream aggregation.
     fn step(&mut self, columns: &mut Vec<FieldType>) -> Vec<Executor> {
         match self.rng.u8(..100) {
             0..40 => {
@@ -167,7 +168,7 @@ impl Draw {
         let streamed = self.percent(15);
         let mut steps = Vec::new();
         if streamed && !group_by.is_empty() {
-            // Rows of a group come together if they are sorted by what the groups are made of.
+            // Sort by the group-by expressions, so that the rows of each group are adjacent.
             let order = group_by.iter().map(|expr| (expr.clone(), false)).collect();
             steps.push(top_n(order, u64::MAX));
         }
@@ -202,7 +203,7 @@ impl Draw {
     }
 }
 
-/// The type that expressions give a scanned column.
+/// Returns the field type for references to a scanned column.
 fn type_of(info: &ColumnInfo) -> FieldType {
     FieldType { tp: info.tp, flag: Some(info.flag() as u32), ..FieldType::default() }
 }

@@ -1,4 +1,4 @@
-//! Plans as people read them.
+//! Formats test cases for failure messages.
 
 use std::fmt::Write;
 
@@ -10,16 +10,16 @@ use crate::oracle::{
     plan::kind_of,
 };
 
-/// A case: the plan, a line an executor, its ranges, and the rows.
+/// Formats a case: one line per executor, followed by the ranges, locks, table and rows.
 pub(super) fn case(case: &Case) -> String {
     let mut out = String::new();
     for step in &case.plan.executors {
         writeln!(out, "{}", executor(step)).unwrap();
     }
     let plan = &case.plan;
-    writeln!(out, "answers {:?}, flags {}", plan.output_offsets, plan.flags()).unwrap();
+    writeln!(out, "output offsets {:?}, flags {}", plan.output_offsets, plan.flags()).unwrap();
     for range in &case.ranges {
-        writeln!(out, "from {} up to {}", hex(&range.start), hex(&range.end)).unwrap();
+        writeln!(out, "range [{}, {})", hex(&range.start), hex(&range.end)).unwrap();
     }
     for key in &case.locked {
         writeln!(out, "{} is locked", hex(key)).unwrap();

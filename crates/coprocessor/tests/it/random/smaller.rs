@@ -1,4 +1,4 @@
-//! Makes a plan that fails smaller, as long as it fails.
+//! Shrinks a failing test case.
 
 use std::panic;
 
@@ -7,12 +7,13 @@ use proto::tipb::{Executor, Expr};
 use super::Case;
 use crate::oracle::table::{all_entries, all_records};
 
-/// How many smaller ones are tried.
+/// The maximum number of candidates to try.
 const TRIES: usize = 3_000;
 
-/// The smallest case that was found to fail, and how it fails.
+/// Returns the smallest failing case found, and its failure message.
 pub(super) fn smallest(mut case: Case, mut wrong: String) -> (Case, String) {
-    // Those that panic would each say so.
+    // Silence the panic hook, which would otherwise print a message for every candidate that
+    // panics.
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let mut tries = 0;
@@ -33,7 +34,8 @@ pub(super) fn smallest(mut case: Case, mut wrong: String) -> (Case, String) {
     (case, wrong)
 }
 
-/// Cases that lack something. Not all of them make sense; those are refused, as they should be.
+/// Returns candidates that each omit or simplify part of `case`. Some are invalid plans, which are
+/// correctly rejected and therefore pass.
 fn smaller(case: &Case) -> Vec<Case> {
     let mut cases = Vec::new();
     let mut with = |change: &dyn Fn(&mut Case)| {
@@ -101,7 +103,7 @@ fn smaller(case: &Case) -> Vec<Case> {
     cases
 }
 
-/// The lists of expressions that an executor has.
+/// Returns the expression lists of an executor.
 fn lists(executor: &mut Executor) -> Vec<&mut Vec<Expr>> {
     let selection = executor.selection.as_mut().map(|selection| &mut selection.conditions);
     let projection = executor.projection.as_mut().map(|projection| &mut projection.exprs);
@@ -112,7 +114,7 @@ fn lists(executor: &mut Executor) -> Vec<&mut Vec<Expr>> {
     lists
 }
 
-/// The expression with one of its functions replaced by an argument.
+/// Returns the variants of `expr` in which one function call is replaced by one of its arguments.
 fn simpler(expr: &Expr) -> Vec<Expr> {
     let mut simpler = if expr.sig.is_some() { expr.children.clone() } else { Vec::new() };
     for (at, child) in expr.children.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Tables with rows, indexes and locks.
+//! Generates random tables with rows and indexes.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::oracle::{
     value::{BIT, Kind, UNSIGNED, Value, YEAR},
 };
 
-/// Types of columns, by MySQL's numbers, and whether they are unsigned.
+/// The MySQL type codes and flags to choose from. Repeated entries are more likely to be picked.
 const TYPES: [(i32, u32); 17] = [
     (8, 0),
     (8, 0),
@@ -30,7 +30,7 @@ const TYPES: [(i32, u32); 17] = [
 ];
 
 impl Draw {
-    /// A table and its rows.
+    /// Generates a table and its rows.
     pub(super) fn table(&mut self) -> (Table, Vec<Row>) {
         let mut ids = BTreeSet::new();
         for _ in 0..self.rng.usize(1..7) {
@@ -80,7 +80,8 @@ impl Draw {
         (table, rows)
     }
 
-    /// Fewer than `most` rows.
+    /// Generates fewer than `max_rows` rows, and occasionally two more with the minimum and maximum
+    /// handles.
     pub(crate) fn rows(&mut self, table: &Table, most: usize) -> Vec<Row> {
         let mut handles = BTreeSet::new();
         let mut next = self.rng.i64(-20..20);
@@ -91,7 +92,7 @@ impl Draw {
         if self.percent(10) {
             handles.extend([i64::MIN, i64::MAX]);
         }
-        // A column whose values are all different makes a unique index likely.
+        // Sometimes give one column distinct values, which makes a unique index possible.
         let distinct = self.rng.usize(..=2 * table.columns.len());
         let mut rows = Vec::new();
         for (number, handle) in handles.into_iter().enumerate() {
@@ -111,7 +112,7 @@ impl Draw {
                 values.push(Some(value));
             }
             if self.percent(20) {
-                // Columns are added at the end.
+                // Simulate a row that was written before the trailing columns were added.
                 let from = self.rng.usize(..=values.len());
                 values[from..].fill(None);
             }
