@@ -1,7 +1,9 @@
-//! An authority for a small cluster: a folder with its certificate and key, and the certificates that it has issued.
+//! A minimal certificate authority (CA) for small clusters. The CA is a directory that holds its
+//! certificate, its private key and the certificates it has issued.
 //!
-//! `ca.pem` goes to every machine, `NAME.pem` and `NAME-key.pem` to the one that they are for. `ca-key.pem` stays: whoever has it
-//! can make certificates that the cluster takes.
+//! Copy `ca.pem` to every machine, and `NAME.pem` and `NAME-key.pem` to the machine they were
+//! issued for. Do not distribute `ca-key.pem`, because it can sign certificates that the cluster
+//! trusts.
 
 use std::{
     fs::{self, OpenOptions},
@@ -30,42 +32,43 @@ use crate::{
     files::{certificates, provider, roots, verifier},
 };
 
-/// Longest name in a certificate.
+/// The maximum length of a certificate's common name.
 const NAME_MAX: usize = 64;
 
-/// The name of the authority's files, which no certificate may have.
+/// The base name of the CA's own files. Issued certificates cannot use this name.
 const CA: &str = "ca";
 
-/// What a certificate is for.
+/// The purpose of a certificate, which determines its extended key usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// To ask servers.
+    /// Client authentication only.
     Client,
-    /// To ask servers, and to be one.
+    /// Both client and server authentication.
     Node,
 }
 
-/// A certificate that somebody wants.
+/// The parameters of a certificate to issue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Whose it is.
+    /// The subject's common name, also used as the base name of the files.
     pub name: String,
-    /// Names and addresses by which others dial it.
+    /// The host names and IP addresses for the subjectAltName extension.
     pub hosts: Vec<String>,
-    /// What it is for.
+    /// Whether the certificate is for a client or a node.
     pub purpose: Purpose,
-    /// From when to when it is good, since 1970.
+    /// The validity period, as times since the Unix epoch.
     pub valid: Range<Duration>,
 }
 
-/// Makes an authority in `dir`, which is created if it is missing. Returns the file of its certificate.
+/// Creates a CA in `dir`, creating the directory if necessary. Returns the path of the CA
+/// certificate.
 ///
 /// # Errors
-/// There is one already, or the folder can't be written.
+/// Fails if `dir` already contains a CA or cannot be written.
 pub fn create(dir: &Path, valid: Range<Duration>) -> Result<PathBuf, Error> {
     let (certificate, key_file) = files_of(dir, CA);
     if let Some(found) = [&certificate, &key_file].into_iter().find(|file| file.exists()) {
-        return Err(Error::of_file(found, "is there already"));
+        return Err(Error::of_file(found, "already exists"));
     }
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unexpected)?;
     let mut params = authority_of(&key);
@@ -77,10 +80,12 @@ pub fn create(dir: &Path, valid: Range<Duration>) -> Result<PathBuf, Error> {
     Ok(certificate)
 }
 
-/// Issues a certificate with a new key, in place of an earlier one of the same name. Returns both files.
+/// Issues a certificate with a new private key, replacing any earlier one with the same name.
+/// Returns the paths of the certificate and the key.
 ///
 /// # Errors
-/// There is no authority in `dir`, or it is of another program; a name or host that is none; the folder can't be written.
+/// Fails if `dir` has no CA made by [`create`], if the name or a host is invalid, or if the
+/// directory cannot be written.
 pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
     check_name(&wanted.name)?;
     let mut hosts = Vec::new();
@@ -97,7 +102,7 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
 
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unexpected)?;
     let mut params = CertificateParams::new(hosts).map_err(|error| {
-        Error::new(format!("{} can't be hosts: {error}", wanted.hosts.join(", ")))
+        Error::new(format!("cannot use hosts {} in subjectAltName: {error}", wanted.hosts.join(", ")))
     })?;
     params.distinguished_name = name(&wanted.name);
     (params.not_before, params.not_after) = dates(wanted.valid.clone())?;
@@ -109,7 +114,8 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
     params.use_authority_key_identifier_extension = true;
     let signed = params.signed_by(&key, &issuer).map_err(unexpected)?;
 
-    // The name of the authority follows from its key. Somebody else's has another one.
+    // Verify the new certificate against `ca.pem`. The issuer name is derived from the CA key, so
+    // this fails for a CA made by another tool or with another key.
     let roots = Arc::new(roots(&ca, &certificates(&ca)?)?);
     let verifier = verifier(roots, &provider()).map_err(|why| Error::of_file(&ca, why))?;
     match verifier.verify_client_cert(signed.der(), &[], UnixTime::now()) {
@@ -118,7 +124,7 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
             CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
         )) => {}
         Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            let why = "is not an authority that `tinykv cert ca` has made with the key beside it";
+            let why = "is not a CA certificate created by `tinykv cert ca` with the ca-key.pem in this directory";
             return Err(Error::of_file(&ca, why));
         }
         Err(rustls::Error::InvalidCertificate(problem)) => {
@@ -144,7 +150,7 @@ fn subject_alt_name(host: &str) -> Result<String, Error> {
     let name = text.strip_suffix('.').unwrap_or(text);
     let why = match without_zone.map(IpAddr::V6).or_else(|| bare.parse().ok()) {
         Some(ip) if ip.is_unspecified() => {
-            "is a listen address that cannot be dialled: give the address that others dial".to_owned()
+            "is a wildcard listen address: give the address that clients and other nodes connect to".to_owned()
         }
         Some(ip) => return Ok(ip.to_string()),
         None if DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok() => {
@@ -155,14 +161,16 @@ fn subject_alt_name(host: &str) -> Result<String, Error> {
             _ => "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 or fd00::1".to_owned(),
         },
     };
-    Err(Error::new(format!("the host \"{host}\" {why}")))
+    Err(Error::new(format!("host \"{host}\" {why}")))
 }
 
 fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")))
 }
 
-/// The authority with this key. Two of one name would be taken for each other, and the error would be about a signature.
+/// Returns the certificate parameters of the CA with this key. The name includes part of the public
+/// key so that different CAs have different names. Otherwise, mixing up two CAs would produce a
+/// confusing signature error.
 fn authority_of(key: &KeyPair) -> CertificateParams {
     let public = key.der_bytes();
     let tail: String =
@@ -180,20 +188,20 @@ fn name(common: &str) -> DistinguishedName {
     name
 }
 
-/// It is the name of a file, too.
+/// Validates a certificate name, which must also be safe to use as a file name.
 fn check_name(name: &str) -> Result<(), Error> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@');
-    let takes = "takes letters, digits and . _ - @";
+    let takes = "must consist of ASCII letters, digits and . _ - @, and must not start with a dot";
     match name {
-        CA => Err(Error::new("the name ca is that of the authority")),
+        CA => Err(Error::new("certificate name \"ca\" is reserved for the CA")),
         _ if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) => {
-            Err(Error::new(format!("a name {takes}, not \"{name}\"")))
+            Err(Error::new(format!("invalid certificate name \"{name}\": {takes}")))
         }
         _ if name.ends_with("-key") => {
-            Err(Error::new(format!("{name}.pem would be the name of a key")))
+            Err(Error::new(format!("invalid certificate name \"{name}\": the suffix -key is reserved for key files")))
         }
         _ if NAME_MAX < name.len() => {
-            Err(Error::new(format!("a name has {NAME_MAX} letters at most")))
+            Err(Error::new(format!("invalid certificate name \"{name}\": longer than {NAME_MAX} characters")))
         }
         _ => Ok(()),
     }
@@ -203,17 +211,18 @@ fn dates(valid: Range<Duration>) -> Result<(OffsetDateTime, OffsetDateTime), Err
     let date = |at: Duration| {
         let seconds = i64::try_from(at.as_secs()).unwrap_or(i64::MAX);
         OffsetDateTime::from_unix_timestamp(seconds)
-            .map_err(|_| Error::new("a certificate can't be good for so long"))
+            .map_err(|_| Error::new("certificate validity period is too long"))
     };
     Ok((date(valid.start)?, date(valid.end)?))
 }
 
-/// Writes a file in one step: a server that reads it meanwhile sees the old one or the new one.
+/// Writes a file atomically, so that a server reloading it sees either the old or the new contents.
 fn write(file: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".tmp");
     let written = || -> io::Result<()> {
-        // An earlier attempt may have left one, with other rights.
+        // Remove any temporary file left by an earlier attempt, since it may have different
+        // permissions.
         match fs::remove_file(&temporary) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -228,5 +237,5 @@ fn write(file: &Path, text: &str, mode: u32) -> Result<(), Error> {
 }
 
 fn unexpected(error: rcgen::Error) -> Error {
-    Error::new(format!("no certificate could be made: {error}"))
+    Error::new(format!("cannot generate certificate: {error}"))
 }

@@ -1,4 +1,4 @@
-//! When certificates expire, and the report in which a node describes its TLS setup.
+//! Certificate expiry tracking, and the report that describes a node's TLS configuration.
 
 use std::{
     fmt::Write as _,
@@ -16,19 +16,20 @@ pub(crate) const DAY: u64 = 24 * HOUR;
 /// Warnings start this long before a certificate expires. docs/alerts.yml uses the same threshold.
 const SOON: Duration = Duration::from_secs(30 * DAY);
 
-/// Warnings become critical this long before a certificate expires. docs/alerts.yml uses the same threshold.
+/// Expiry warnings become critical this long before a certificate expires. docs/alerts.yml uses the
+/// same threshold.
 const IMMINENT: Duration = Duration::from_secs(7 * DAY);
 
-/// 9999-12-31T23:59:59Z, the last time that X.509 and RFC 3339 can express.
+/// 9999-12-31T23:59:59Z, the latest time that X.509 and RFC 3339 can represent.
 const LAST_SECOND: u64 = 253_402_300_799;
 
 /// Names are truncated to this many characters.
 const NAME_CHARS_MAX: usize = 64;
 
-/// An encoded report has at most this many certificates, so that it fits into an HTTP/2 header.
+/// The maximum number of certificates in an encoded report, which must fit in an HTTP/2 header.
 const REPORTED_MAX: usize = 24;
 
-/// How a process uses a certificate.
+/// The role of a certificate in a process's TLS configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
@@ -36,7 +37,7 @@ pub enum Kind {
     Node,
     /// An intermediate CA in the certificate file.
     Intermediate,
-    /// The CA that issued the certificate of the process.
+    /// The CA that issued this process's certificate.
     Ca,
     /// The certificate of a client.
     Client,
@@ -47,7 +48,7 @@ pub enum Kind {
 impl Kind {
     const ALL: [Kind; 5] = [Kind::Node, Kind::Intermediate, Kind::Ca, Kind::Client, Kind::OtherCa];
 
-    /// The name used in metrics and JSON.
+    /// Returns the name used in metrics and JSON.
     pub fn label(self) -> &'static str {
         match self {
             Kind::Node => "node",
@@ -59,34 +60,35 @@ impl Kind {
     }
 }
 
-/// How close a certificate is to its expiry.
+/// How close a certificate is to expiring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Urgency {
-    /// At least 30 days are left.
+    /// At least 30 days remain.
     None,
-    /// Less than 30 days are left.
+    /// Fewer than 30 days remain.
     Soon,
-    /// Less than 7 days are left.
+    /// Fewer than 7 days remain.
     Imminent,
     /// The certificate has expired.
     Expired,
 }
 
-/// A certificate and its expiry time.
+/// A summary of a certificate: its role, name and expiry time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Certificate {
     /// How the certificate is used.
     pub kind: Kind,
-    /// The last moment of validity, since the Unix epoch.
+    /// The expiry time (X.509 `notAfter`), as a time since the Unix epoch.
     pub not_after: Duration,
-    /// The common name, or else the whole subject. Safe to print in logs and metric labels.
+    /// The common name, or the full subject if there is none. Sanitised for use in logs and metric
+    /// labels.
     pub name: String,
 }
 
 impl Certificate {
-    /// Describes a certificate that has this name and expiry time.
+    /// Creates a certificate summary, sanitising `name`.
     pub fn new(kind: Kind, name: &str, not_after: Duration) -> Certificate {
         Certificate { kind, not_after, name: printable(name) }
     }
@@ -96,7 +98,7 @@ impl Certificate {
         Certificate { kind, not_after, name: display_name(parsed.subject()) }
     }
 
-    /// How close the expiry is at `now`, a time since the Unix epoch.
+    /// Returns how close the certificate is to expiring at `now`, a time since the Unix epoch.
     pub fn urgency(&self, now: Duration) -> Urgency {
         match self.not_after.checked_sub(now) {
             None => Urgency::Expired,
@@ -106,7 +108,8 @@ impl Certificate {
         }
     }
 
-    /// For example `node certificate "node1" expires in 12 days (2027-01-07T04:00:00Z)`.
+    /// Describes the expiry, for example
+    /// `node certificate "node1" expires in 12 days (2027-01-07T04:00:00Z)`.
     pub fn describe(&self, now: Duration) -> String {
         let what = match self.kind {
             Kind::Node => "node",
@@ -127,11 +130,11 @@ impl Certificate {
         }
     }
 
-    /// What an operator does about the expiry.
+    /// Returns instructions for an operator to renew or replace the certificate.
     pub fn remedy(&self) -> &'static str {
         match self.kind {
             Kind::Node | Kind::Client => {
-                "issue it again (`tinykv cert issue`, or your own CA) and replace the certificate and key files"
+                "reissue it (with `tinykv cert issue` or your own CA) and replace the certificate and key files"
             }
             Kind::Intermediate => "get a new chain from your CA and replace the certificate file",
             Kind::Ca => {
@@ -142,16 +145,17 @@ impl Certificate {
     }
 }
 
-/// The TLS setup of a process.
+/// A report on the TLS configuration of a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
     /// Whether the process is a node that has a roles file.
     pub enforces_roles: bool,
-    /// The certificates in use, sorted by kind and then by expiry. A node also lists the expiring certificates of clients
-    /// that connected during the last day.
+    /// The certificates in use, sorted by kind and then by expiry. A node also lists the expiring
+    /// certificates of clients that connected in the last 24 hours.
     pub certificates: Vec<Certificate>,
-    /// Reasons other than expiry for which peers reject the certificate of the process, each with its fix.
+    /// Problems other than expiry that would make peers reject this process's certificate. Each
+    /// includes a remedy.
     pub defects: Vec<String>,
 }
 
@@ -159,7 +163,7 @@ impl Report {
     /// The gRPC metadata key of a report. A node adds its report to the response to a health check that has this key.
     pub const METADATA_KEY: &str = "tinykv-tls-report-bin";
 
-    /// The wire format: one line per item, with tabs between the fields.
+    /// Encodes the report with one line per item and tab-separated fields.
     pub fn encode(&self) -> String {
         let mut text = format!("roles\t{}\n", self.enforces_roles);
         for Certificate { kind, not_after, name } in self.certificates.iter().take(REPORTED_MAX) {
@@ -171,7 +175,7 @@ impl Report {
         text
     }
 
-    /// Parses the wire format. Skips unknown lines and fields, which a newer version may send.
+    /// Parses an encoded report. Skips unknown lines and fields, which a newer version may send.
     pub fn decode(text: &str) -> Report {
         let mut report = Report::default();
         for line in text.lines() {
@@ -201,7 +205,7 @@ pub(crate) fn since_epoch(time: ASN1Time) -> Duration {
     Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
 }
 
-/// Formats a time since the Unix epoch as in RFC 3339.
+/// Formats a time since the Unix epoch as an RFC 3339 timestamp.
 pub(crate) fn date(time: Duration) -> String {
     let time = UNIX_EPOCH + Duration::from_secs(time.as_secs().min(LAST_SECOND));
     humantime::format_rfc3339_seconds(time).to_string()
@@ -214,7 +218,8 @@ pub(crate) fn display_name(name: &X509Name<'_>) -> String {
     }
 }
 
-/// Replaces the characters that would need escaping in a log line or a metric label.
+/// Truncates a name, and replaces characters that would need escaping in a log line or metric
+/// label.
 fn printable(name: &str) -> String {
     let safe = |c: char| if c.is_control() || matches!(c, '"' | '\\') { '_' } else { c };
     name.chars().take(NAME_CHARS_MAX).map(safe).collect()

@@ -1,6 +1,7 @@
-//! Explains why a certificate is rejected, and how to fix it.
+//! Diagnoses why a certificate was rejected and how to fix it.
 //!
-//! Nothing here makes a certificate acceptable. rustls verifies, and this module inspects the certificates after a failure.
+//! This module never affects whether a certificate is accepted. rustls performs the verification,
+//! and this module only inspects the certificates after a failure.
 
 use std::{mem::discriminant, time::Duration};
 
@@ -11,59 +12,55 @@ use crate::certificate::{date, display_name, parse};
 
 const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
-/// RSA key sizes with which the provider signs, and with which it verifies.
+/// The RSA key sizes that the crypto provider supports for signing and for verification.
 const RSA_BITS_MIN: usize = 2048;
 pub(crate) const RSA_SIGN_BITS_MAX: usize = 4096;
 const RSA_VERIFY_BITS_MAX: usize = 8192;
 
-/// A reason to reject a certificate. The text continues a sentence whose subject is the certificate.
+/// A reason for rejecting a certificate. Each message omits its subject, so callers prefix it with
+/// a phrase such as "the certificate".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Defect {
     #[error(
-        "is an X.509 version {0} certificate, and only version 3 is supported: issue it again with extensions (for example \
-         subjectAltName, with `openssl x509 -extfile`), or use `tinykv cert issue`"
+        "is an X.509 version {0} certificate, but only version 3 is supported: reissue it with extensions (for example subjectAltName, with `openssl x509 -extfile`), or use `tinykv cert issue`"
     )]
     Version(u32),
     #[error(
-        "is self-signed: create a separate CA (`tinykv cert ca`) and let it issue the certificate (`tinykv cert issue`)"
+        "is self-signed: create a separate CA (`tinykv cert ca`) and issue the certificate from it (`tinykv cert issue`)"
     )]
     SelfSigned,
     #[error(
         "is a CA certificate (basicConstraints CA:TRUE): issue one with CA:FALSE for this process"
     )]
     IsCa,
-    #[error("has an unsupported key ({0}): issue it again with a key of type {SUPPORTED_KEYS}")]
+    #[error("has an unsupported key ({0}): reissue it with a key of type {SUPPORTED_KEYS}")]
     Key(String),
     #[error(
         "is signed by the CA \"{issuer}\", whose key is unsupported ({key}): use a CA with a key of type {SUPPORTED_KEYS}"
     )]
     IssuerKey { issuer: String, key: String },
     #[error(
-        "has an unsupported signature ({0}) in its chain: sign it again with SHA-256 or SHA-384"
+        "has an unsupported signature algorithm ({0}) in its chain: reissue it with SHA-256 or SHA-384"
     )]
     Signature(&'static str),
     #[error(
-        "is of another authority, or an intermediate certificate is missing: use a certificate from a CA in the peer's CA \
-         file, and append any intermediates to the certificate file"
+        "was issued by an untrusted CA, or an intermediate certificate is missing: use a certificate from a CA in the peer's CA file, and append any intermediates to the certificate file"
     )]
     UnknownIssuer,
     #[error(
-        "is for another purpose: its extendedKeyUsage lacks clientAuth. Issue it again with clientAuth; a node needs both \
-         serverAuth and clientAuth"
+        "is not valid for client authentication (extendedKeyUsage lacks clientAuth): reissue it with clientAuth, or with both serverAuth and clientAuth for a node"
     )]
     NoClientAuth,
     #[error(
-        "is for another purpose: its extendedKeyUsage lacks serverAuth. A node needs both serverAuth and clientAuth \
-         (`tinykv cert issue --role peer`)"
+        "is not valid for server authentication (extendedKeyUsage lacks serverAuth): reissue it with both serverAuth and clientAuth (`tinykv cert issue --role peer`)"
     )]
     NoServerAuth,
     #[error(
-        "has no subjectAltName, and the common name is not used as a host name: issue it again with a subjectAltName for \
-         {0} (`tinykv cert issue --host {0}`)"
+        "has no subjectAltName, and the common name is not used for host name verification: reissue it with a subjectAltName for {0} (`tinykv cert issue --host {0}`)"
     )]
     NoHosts(String),
     #[error(
-        "is for {hosts}, not for {host}: issue it again with {host} in subjectAltName (`tinykv cert issue --host {host}`)"
+        "is valid for {hosts}, not for {host}: reissue it with {host} in subjectAltName (`tinykv cert issue --host {host}`)"
     )]
     WrongHost { hosts: String, host: String },
     #[error("has expired (at {}): renew it, or correct the clock", date(*.0))]
@@ -73,19 +70,19 @@ pub(crate) enum Defect {
     #[error("is signed by a CA that expired at {}: replace the CA", date(*.0))]
     CaExpired(Duration),
     #[error(
-        "lacks the role peer ({0}): give its name that role in the file of security.roles-path"
+        "lacks the role peer ({0}): grant that role to its common name in the roles file (security.roles-path)"
     )]
     NoPeerRole(String),
     #[error(
-        "has a critical extension that is not supported: issue it again without that extension"
+        "has an unsupported critical extension: reissue it without that extension"
     )]
     CriticalExtension,
-    #[error("cannot be verified ({0}): issue it again, for example with `tinykv cert issue`")]
+    #[error("cannot be verified ({0}): reissue it, for example with `tinykv cert issue`")]
     Other(String),
 }
 
 impl Defect {
-    /// The defect that `error` names by itself.
+    /// Converts a rustls error to a defect, without inspecting the certificates.
     pub(crate) fn from_error(error: &CertificateError) -> Defect {
         match error {
             CertificateError::ExpiredContext { not_after, .. } => {
@@ -125,8 +122,8 @@ impl Defect {
         }
     }
 
-    /// The cause of `error`, if the certificates show a more precise one than the error does. `chain` starts with the
-    /// end-entity certificate.
+    /// Inspects the certificates for a more precise cause if `error` is vague. `chain` starts with
+    /// the end-entity certificate.
     pub(crate) fn behind(
         error: &CertificateError,
         chain: &[CertificateDer<'_>],
@@ -151,7 +148,7 @@ impl Defect {
             return Some(Defect::IsCa);
         }
         let all: Vec<_> = chain.iter().chain(cas).filter_map(parse).collect();
-        // The signature of a root on itself is never verified.
+        // Skip roots, because a root's self-signature is never verified.
         all.iter().take(chain.len()).filter(|signed| !is_self_issued(signed)).find_map(|signed| {
             let issuer = all.iter().find(|issuer| has_issued(issuer, signed));
             let key = issuer.and_then(|issuer| unsupported_key(issuer, RSA_VERIFY_BITS_MAX));
@@ -162,7 +159,8 @@ impl Defect {
         })
     }
 
-    /// A version or a key with which `leaf` cannot take part in any handshake.
+    /// Checks `leaf` for an unsupported X.509 version or key type, either of which makes every
+    /// handshake fail.
     pub(crate) fn in_leaf(leaf: &X509Certificate<'_>, rsa_bits_max: usize) -> Option<Defect> {
         match leaf.version() {
             X509Version::V3 => unsupported_key(leaf, rsa_bits_max).map(Defect::Key),
@@ -170,7 +168,7 @@ impl Defect {
         }
     }
 
-    /// Whether both defects break the same connections.
+    /// Returns whether two defects would break the same connections.
     pub(crate) fn is_like(&self, other: &Defect) -> bool {
         match (self, other) {
             (
@@ -190,7 +188,7 @@ pub(crate) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
     has_issued(certificate, certificate)
 }
 
-/// Names the key type of a certificate, unless the type is supported.
+/// Describes the key type of a certificate if it is unsupported.
 fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Option<String> {
     let key = certificate.public_key();
     if let Ok(PublicKey::RSA(rsa)) = key.parsed() {
@@ -205,9 +203,9 @@ fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Op
         "1.2.840.10045.2.1" => match curve.as_deref() {
             // P-256 and P-384
             Some("1.2.840.10045.3.1.7" | "1.3.132.0.34") => return None,
-            Some("1.3.132.0.35") => "ECDSA on the curve P-521",
-            Some("1.3.132.0.10") => "ECDSA on the curve secp256k1",
-            Some(other) => return Some(format!("ECDSA on the curve {other}")),
+            Some("1.3.132.0.35") => "ECDSA on curve P-521",
+            Some("1.3.132.0.10") => "ECDSA on curve secp256k1",
+            Some(other) => return Some(format!("ECDSA on curve {other}")),
             None => "ECDSA with explicit curve parameters",
         },
         // Ed25519
@@ -220,7 +218,7 @@ fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Op
     Some(name.to_owned())
 }
 
-/// Names the signature algorithm of a certificate, if it is a common one that is not supported.
+/// Returns the name of a certificate's signature algorithm if it is a well-known unsupported one.
 fn unsupported_signature(certificate: &X509Certificate<'_>) -> Option<&'static str> {
     match &*certificate.signature_algorithm.algorithm.to_id_string() {
         "1.2.840.113549.1.1.4" => Some("MD5"),
@@ -231,7 +229,7 @@ fn unsupported_signature(certificate: &X509Certificate<'_>) -> Option<&'static s
     }
 }
 
-/// The host in `DnsName("a.b")` or `IpAddress(10.0.0.5)`.
+/// Extracts the host from a string such as `DnsName("a.b")` or `IpAddress(10.0.0.5)`.
 fn bare_host(name: &str) -> &str {
     let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inside.unwrap_or(name).trim_matches('"')

@@ -1,4 +1,4 @@
-//! What goes wrong with certificates and handshakes, in words for people.
+//! Operator-facing errors for certificate loading and TLS handshakes.
 
 use std::{io, path::Path};
 
@@ -7,7 +7,7 @@ use types::Code;
 
 use crate::{defect::Defect, files::Configs};
 
-/// Why certificates can't be used.
+/// An error in loading or issuing certificates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
@@ -15,7 +15,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// With this text.
+    /// Creates an error with the given message.
     pub fn new(message: impl Into<String>) -> Error {
         Error { message: message.into() }
     }
@@ -24,14 +24,17 @@ impl Error {
         Error::new(format!("{}: {why}", file.display()))
     }
 
-    /// The row of the catalogue.
+    /// Returns the error code.
     pub fn code(&self) -> Code {
         Code::InvalidCertificate
     }
 }
 
-/// What went wrong between two sides, in words that follow the other one's address; with the code behind them. Other errors
-/// stay as they are. `own` explains a rejection, because a TLS alert carries no details.
+/// Rewrites a rustls error as an operator-facing message that ends with the error code. Other I/O
+/// errors are returned unchanged. Callers are expected to prefix the peer's address.
+///
+/// A TLS alert carries no details, so the local configuration `own` is inspected to explain why the
+/// peer rejected this process's certificate.
 pub(crate) fn in_words(error: io::Error, own: &Configs) -> io::Error {
     let (code, text) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(cause) => words(cause, own),
@@ -40,43 +43,46 @@ pub(crate) fn in_words(error: io::Error, own: &Configs) -> io::Error {
     io::Error::new(error.kind(), format!("{text} [{code}]"))
 }
 
-/// A connection that ended where an answer was due. It has one kind, however it ended: callers that know a word for a reset
-/// connection would say that one, and not ours.
+/// Returns the error for a server that closed the connection during the handshake. The kind is
+/// always `UnexpectedEof`, because callers replace the message of a connection reset with their
+/// own.
 pub(crate) fn cut_short() -> io::Error {
     let code = Code::TlsMismatch;
     let kind = io::ErrorKind::UnexpectedEof;
-    io::Error::new(kind, format!("ended the connection: it may know no TLS [{code}]"))
+    io::Error::new(kind, format!("server closed the connection during the TLS handshake: it may not have TLS enabled [{code}]"))
 }
 
-/// The error for a dialled server whose certificate has `defect`.
+/// Returns the error for a server whose certificate has `defect`.
 pub(crate) fn rejected(defect: &Defect) -> io::Error {
-    let text = format!("its certificate {defect} [{}]", Code::CertificateRefused);
+    let text = format!("peer certificate {defect} [{}]", Code::CertificateRefused);
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 fn words(error: &rustls::Error, own: &Configs) -> (Code, String) {
     use rustls::Error;
     let text = match error {
-        Error::InvalidMessage(_) => return (Code::TlsMismatch, "speaks no TLS".to_owned()),
+        Error::InvalidMessage(_) => return (Code::TlsMismatch, "peer is not using TLS".to_owned()),
         Error::AlertReceived(Alert::CertificateRequired) => {
-            "asks for a certificate, and got none".to_owned()
+            "server requires a client certificate, but none was provided".to_owned()
         }
         Error::AlertReceived(alert) => match rejection(*alert, own) {
-            Some(why) => format!("refuses this certificate: {why}"),
-            None => return (Code::TlsMismatch, format!("ended TLS ({alert:?})")),
+            Some(why) => format!("peer rejected the local certificate: {why}"),
+            None => return (Code::TlsMismatch, format!("peer closed the connection with TLS alert {alert:?}")),
         },
-        Error::NoCertificatesPresented => "shows no certificate".to_owned(),
+        Error::NoCertificatesPresented => "peer presented no certificate".to_owned(),
         Error::InvalidCertificate(problem) => {
-            format!("its certificate {}", Defect::from_error(problem))
+            format!("peer certificate {}", Defect::from_error(problem))
         }
         other => return (Code::TlsMismatch, other.to_string()),
     };
     (Code::CertificateRefused, text)
 }
 
-/// Why the peer has rejected the certificate in `own`. `None` if the alert is not about a certificate.
+/// Explains why the peer rejected the certificate in `own`. Returns `None` if the alert is not
+/// about a certificate.
 fn rejection(alert: Alert, own: &Configs) -> Option<String> {
-    // The peer may trust other CAs than this process does, so only the peer knows whether the issuer is unknown.
+    // The peer may trust different CAs than this process, so only the peer's alert can show that
+    // the issuer is unknown.
     let defect = own.chain_defect(UnixTime::now()).filter(|found| *found != Defect::UnknownIssuer);
     Some(match (alert, defect) {
         (Alert::UnknownCA, _) => format!("it {}", Defect::UnknownIssuer),
@@ -86,7 +92,7 @@ fn rejection(alert: Alert, own: &Configs) -> Option<String> {
         ) => {
             format!("it {defect}")
         }
-        (Alert::CertificateExpired, _) => "it has expired, or the clocks differ".to_owned(),
+        (Alert::CertificateExpired, _) => "it has expired, or the clocks of the two machines differ".to_owned(),
         (
             Alert::BadCertificate
             | Alert::UnsupportedCertificate
@@ -97,7 +103,7 @@ fn rejection(alert: Alert, own: &Configs) -> Option<String> {
             defect,
         ) => match defect {
             Some(defect) => format!("it {defect}"),
-            None => format!("the peer's log has the reason (TLS alert {alert:?})"),
+            None => format!("see the peer's log for the reason (TLS alert {alert:?})"),
         },
         _ => return None,
     })

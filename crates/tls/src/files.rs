@@ -1,4 +1,4 @@
-//! Certificates and keys as they lie on the disk, in PEM, and what rustls makes of them.
+//! Loads PEM certificates and keys from disk and builds rustls configurations from them.
 
 use std::{
     path::{Path, PathBuf},
@@ -25,37 +25,40 @@ use crate::{
     verify::Explaining,
 };
 
-/// What is spoken inside of TLS: gRPC, and HTTP of both versions.
+/// ALPN protocol ids. gRPC uses HTTP/2, and the HTTP API accepts both versions.
 pub(crate) const HTTP_2: &[u8] = b"h2";
 const HTTP_1: &[u8] = b"http/1.1";
 
-/// The files of a process. One that is not set is an empty path.
+/// The paths of a process's TLS files. An empty path means that the file is not set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Files {
-    /// Certificates of the authorities that are trusted.
+    /// The trusted CA certificates.
     pub ca: PathBuf,
-    /// What this process shows: its certificate, and those between it and the authority. Servers need one.
+    /// This process's certificate, followed by any intermediate CA certificates. Required for
+    /// servers.
     pub cert: PathBuf,
-    /// The key of that certificate.
+    /// The private key of the certificate.
     pub key: PathBuf,
 }
 
-/// How connections are made with these files.
+/// The rustls configurations built from one version of the [`Files`].
 #[derive(Debug)]
 pub(crate) struct Configs {
     pub(crate) client: Arc<ClientConfig>,
-    /// `None`: there is no certificate to show.
+    /// `None` if the process has no certificate.
     pub(crate) server: Option<Arc<ServerConfig>>,
-    /// The certificate of this process, followed by its intermediates. Empty if there is none.
+    /// This process's certificate, followed by its intermediates. Empty if it has no certificate.
     chain: Vec<CertificateDer<'static>>,
     /// Verifies client certificates.
     verifier: Arc<dyn ClientCertVerifier>,
-    /// The expiry times of the chain and the CAs. The certificate of this process has the kind `Node`.
+    /// The expiry times of the chain and the CAs. This process's own certificate always has kind
+    /// `Node` here.
     pub(crate) expiries: Vec<Certificate>,
 }
 
 impl Configs {
-    /// Why a server with the same CA file would reject this process as a client.
+    /// Returns the reason why a server with the same CA file would reject this process's client
+    /// certificate, if any.
     pub(crate) fn chain_defect(&self, now: UnixTime) -> Option<Defect> {
         let (leaf, intermediates) = self.chain.split_first()?;
         match self.verifier.verify_client_cert(leaf, intermediates, now).err()? {
@@ -64,9 +67,10 @@ impl Configs {
         }
     }
 
-    /// The reasons for which peers would reject this process. `node` is `None` for a client.
+    /// Returns the reasons why peers would reject this process's certificate. `node` is `None` for
+    /// a client.
     pub(crate) fn defects(&self, node: Option<&Node>, now: UnixTime) -> Vec<Defect> {
-        // A client's CA file only has to cover the servers.
+        // A client's CA file only needs to cover the servers, not the client's own certificate.
         let applies = |defect: &Defect| node.is_some() || *defect != Defect::UnknownIssuer;
         let mut defects: Vec<Defect> = self.chain_defect(now).into_iter().filter(applies).collect();
         // rustls ignores the validity period of a root, but Go and OpenSSL clients enforce it.
@@ -80,11 +84,13 @@ impl Configs {
         defects
     }
 
-    /// The defect that forbids a reload to `new`: one that the certificate in use does not have.
+    /// Returns a defect that `new` has and the current certificate does not. Such a defect blocks
+    /// the reload.
     pub(crate) fn regression(&self, new: &Configs, node: Option<&Node>) -> Option<Defect> {
         let now = UnixTime::now();
         let old = self.defects(node, now);
-        // An expired certificate works nowhere, so any certificate that is valid now is an improvement.
+        // An expired certificate is rejected everywhere, so any certificate within its validity
+        // period is an improvement.
         let has_expired = old.iter().any(|defect| matches!(defect, Defect::Expired(_)));
         new.defects(node, now).into_iter().find(|defect| match defect {
             Defect::Expired(_) | Defect::NotYetValid(_) if has_expired => true,
@@ -93,7 +99,8 @@ impl Configs {
     }
 }
 
-/// The expiry times of `chain` and `cas`. Of several CAs with one name, only the last to expire is listed.
+/// Returns the expiry times of `chain` and `cas`. If several CAs share a name, only the latest
+/// expiry is listed.
 fn expiries(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Vec<Certificate> {
     let chain: Vec<_> = chain.iter().filter_map(parse).collect();
     let mut all: Vec<_> =
@@ -110,7 +117,7 @@ fn expiries(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Vec<Cer
 }
 
 impl Files {
-    /// Reads them, and sees whether the key is that of the certificate.
+    /// Loads the files and checks that the private key matches the certificate.
     pub(crate) fn load(&self) -> Result<Configs, Error> {
         let provider = provider();
         let cas: Arc<[_]> = certificates(&self.ca)?.into();
@@ -123,7 +130,8 @@ impl Files {
         let clients = verifier(roots, &provider).map_err(|why| Error::of_file(&self.ca, why))?;
         let verifier: Arc<dyn ClientCertVerifier> =
             Arc::new(Explaining { inner: clients, cas: Arc::clone(&cas) });
-        // rustls calls every custom verifier dangerous. This one only rewords the errors of the standard verifier.
+        // rustls marks every custom verifier as dangerous. This one only rewords the errors of the
+        // standard verifier.
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
@@ -148,7 +156,8 @@ impl Files {
             .with_single_cert(chain.clone(), key)
             .map_err(foreign_key)?;
         server.alpn_protocols = vec![HTTP_2.to_vec(), HTTP_1.to_vec()];
-        // Whoever comes back shows its certificate again: it may have expired meanwhile. Connections live long.
+        // Disable session resumption, so that a reconnecting client's certificate is checked for
+        // expiry again. Connections are long-lived, so full handshakes are rare.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let (client, expiries) = (client(own.map_err(foreign_key)?), expiries(&chain, &cas));
@@ -164,11 +173,11 @@ impl Files {
             (Some(defect), _) => Error::of_file(&self.cert, defect),
             (None, rustls::Error::InconsistentKeys(_)) => {
                 let fix = if leaf.is_some_and(|leaf| leaf.is_ca()) {
-                    "that file starts with a CA certificate, and must start with the certificate of this key"
+                    "the certificate file starts with a CA certificate, but must start with the certificate for this key"
                 } else {
                     "use the certificate and the key that were issued together"
                 };
-                Error::of_file(&self.key, format!("is not the key of {cert}: {fix}"))
+                Error::of_file(&self.key, format!("does not match the certificate {cert}: {fix}"))
             }
             (None, rustls::Error::InvalidCertificate(problem)) => {
                 Error::of_file(&self.cert, Defect::from_error(&problem))
@@ -176,14 +185,14 @@ impl Files {
             (None, other) => Error::of_file(
                 &self.key,
                 format!(
-                    "is corrupt, or is not the key of {cert} ({other}): copy the key again, or issue a new certificate"
+                    "is corrupt or does not match the certificate {cert} ({other}): copy the key again, or issue a new certificate"
                 ),
             ),
         }
     }
 }
 
-/// The private key in a file.
+/// Reads a PEM private key from a file.
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     let bytes = std::fs::read(file).map_err(|error| Error::of_file(file, error))?;
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
@@ -191,7 +200,7 @@ fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Error> {
         let why = if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("4,ENCRYPTED") {
             "is encrypted with a passphrase, which is not supported: decrypt it with `openssl pkey -in FILE -out NEW`".to_owned()
         } else if matches!(error, pem::Error::NoItemsFound) {
-            "has no private key in PEM: name the key file, and convert a DER key with `openssl pkey -inform der`".to_owned()
+            "contains no PEM private key: check the key path, or convert a DER key with `openssl pkey -inform der`".to_owned()
         } else {
             malformed(&error)
         };
@@ -214,31 +223,31 @@ fn client(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// The cryptography of TLS.
+/// Returns the rustls crypto provider.
 #[expect(
     deprecated,
-    reason = "aws-lc has post-quantum key exchange, and takes minutes of C to compile"
+    reason = "aws-lc offers post-quantum key exchange, but its C code takes minutes to compile"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// The certificates of a file, at least one.
+/// Reads the PEM certificates in a file. Fails if there are none.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let bytes = std::fs::read(file).map_err(|error| Error::of_file(file, error))?;
     match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => Ok(found),
-        // DER starts with the tag of a sequence.
+        // A DER file starts with an ASN.1 SEQUENCE tag.
         _ if bytes.starts_with(&[0x30, 0x82]) => Err(Error::of_file(
             file,
             "is in DER or PKCS #12 format, not PEM: convert it with `openssl x509 -inform der` or `openssl pkcs12 -nodes`",
         )),
-        Ok(_) => Err(Error::of_file(file, "has no certificate in PEM")),
+        Ok(_) => Err(Error::of_file(file, "contains no PEM certificate")),
         Err(error) => Err(Error::of_file(file, malformed(&error))),
     }
 }
 
-/// The trust anchors for `cas`, which were read from `file`.
+/// Builds the root store from `cas`. `file` is their source, for error messages.
 pub(crate) fn roots(file: &Path, cas: &[CertificateDer<'static>]) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in cas {
@@ -252,7 +261,7 @@ pub(crate) fn roots(file: &Path, cas: &[CertificateDer<'static>]) -> Result<Root
     Ok(roots)
 }
 
-/// What judges the certificates of those who come.
+/// Builds the verifier for client certificates.
 pub(crate) fn verifier(
     roots: Arc<RootCertStore>,
     provider: &Arc<CryptoProvider>,

@@ -1,13 +1,16 @@
-//! Certificates of a process, and connections that are TLS or plain text.
+//! Certificate management, and TLS or plaintext connections.
 //!
-//! [`Security`] is how a process speaks with others: servers accept with it, and everybody dials with it. Both sides show a
-//! certificate of the same authority. While a cluster moves to TLS, either side also takes plain text.
+//! [`Security`] holds a process's transport security settings, and is used both to accept and to
+//! open connections. TLS is mutual: each side presents a certificate from a CA that the other
+//! trusts. While a cluster migrates to TLS, either side can also allow plaintext.
 //!
-//! Certificates are files, and are read anew when they change: a new connection uses the new ones, an old one goes on.
-//! With the feature `authority` the crate makes such files ([`authority`]).
+//! Certificates are loaded from files and reloaded when the files change. New connections use the
+//! new certificates, and existing connections stay open. The `authority` feature adds a minimal CA
+//! that creates these files (see [`authority`]).
 //!
-//! What goes wrong with TLS is an [`std::io::Error`] in plain words, with the code of the catalogue behind them. So it
-//! reaches people through all libraries in between, which know only texts.
+//! A TLS failure is reported as a [`std::io::Error`] whose message explains the cause and ends with
+//! the error code. The code is part of the message because the libraries between this crate and the
+//! user preserve only the text.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "authority")]

@@ -1,22 +1,24 @@
-//! Whose a certificate is.
+//! Extracts the common name (CN) from a certificate's subject.
 
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
-/// Tags of DER, and the number of the attribute "common name".
+/// DER tags, and the OID of the commonName attribute (2.5.4.3).
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const OBJECT_ID: u8 = 0x06;
 const TEXTS: [u8; 3] = [0x0c, 0x13, 0x16];
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 
-/// The common name of a certificate, which was verified. `None`: it has none, or several, of which nobody could say which counts.
+/// Returns the common name of a verified certificate. Returns `None` if it has no common name, or
+/// several, which would be ambiguous.
 pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     in_subject(certificate.subject())
 }
 
-/// A subject is a list of sets of pairs: what, and its text.
+/// Finds the common name in a DER subject, which is a sequence of sets of (attribute OID, value)
+/// pairs.
 fn in_subject(mut subject: &[u8]) -> Option<String> {
     let mut name = None;
     while !subject.is_empty() {
@@ -35,13 +37,14 @@ fn in_subject(mut subject: &[u8]) -> Option<String> {
     name
 }
 
-/// The next value, if it has one of these tags.
+/// Consumes the next DER element and returns its contents if it has one of `tags`.
 fn take<'a>(der: &mut &'a [u8], tags: &[u8]) -> Option<&'a [u8]> {
     let (tag, rest) = der.split_first()?;
     let (&first, mut rest) = rest.split_first()?;
     let mut length = usize::from(first);
     if 0x80 <= first {
-        // So many bytes of length follow. Nobody's name has more than two of them.
+        // In the long form, the low 7 bits give the number of length bytes. No real subject needs
+        // more than two.
         let bytes = rest.split_off(..usize::from(first & 0x7f))?;
         if 2 < bytes.len() || bytes.is_empty() {
             return None;

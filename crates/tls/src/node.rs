@@ -1,4 +1,5 @@
-//! What a store or scheduler checks and tracks in addition to a client: peer roles, its own hosts, and client certificates.
+//! TLS state that only stores and schedulers have: peer role checks, advertised hosts, and tracking
+//! of client certificates.
 
 use std::{
     collections::BTreeMap,
@@ -20,13 +21,14 @@ use crate::{
     name::common_name,
 };
 
-/// A client's certificate is reported for this long after the client last connected.
+/// How long a client's certificate is reported after its last connection.
 const CLIENT_REMEMBERED_FOR: Duration = Duration::from_secs(DAY);
 
-/// At most this many client certificates are tracked. Further ones are ignored.
+/// The maximum number of client certificates tracked. Further ones are ignored.
 const CLIENTS_MAX: usize = 256;
 
-/// Decides whether a certificate's common name has the role `peer`. The error says which role the name has instead.
+/// Checks that a certificate's common name has the role `peer`. The error describes the role that
+/// it has instead.
 pub type PeerCheck = Box<dyn Fn(Option<&str>) -> Result<(), String> + Send + Sync>;
 
 /// The TLS state of a store or scheduler.
@@ -38,7 +40,7 @@ pub(crate) struct Node {
 
 #[derive(Default)]
 struct State {
-    /// The hosts at which others dial this node.
+    /// The advertised hosts of this node.
     hosts: Vec<ServerName<'static>>,
     /// The expiring client certificates by name, each with the time of its last handshake.
     clients: BTreeMap<String, (Certificate, Duration)>,
@@ -53,7 +55,7 @@ impl Node {
         self.peers.is_some()
     }
 
-    /// Checks that `name` has the role `peer`. Without a roles file every name has it.
+    /// Checks that `name` has the role `peer`. Always succeeds if there is no roles file.
     pub(crate) fn check_peer(&self, name: Option<&str>) -> Result<(), Defect> {
         self.peers.as_ref().map_or(Ok(()), |check| check(name).map_err(Defect::NoPeerRole))
     }
@@ -65,7 +67,7 @@ impl Node {
         }
     }
 
-    /// The reasons for which others would reject `leaf` when they dial this node.
+    /// Returns the reasons why clients would reject `leaf` as this node's server certificate.
     pub(crate) fn server_defects(&self, leaf: &CertificateDer<'_>) -> Vec<Defect> {
         let mut defects = Vec::new();
         let serves = parse(leaf).and_then(|leaf| {
@@ -87,11 +89,12 @@ impl Node {
         defects
     }
 
-    /// Records the certificate with which a client has connected. A renewed certificate replaces the old one.
+    /// Records the certificate of a connecting client if it is close to expiry. A renewed
+    /// certificate replaces the earlier record.
     pub(crate) fn note_client(&self, leaf: &CertificateDer<'_>, now: Duration) {
         let Some(parsed) = parse(leaf) else { return };
         let certificate = Certificate::of(Kind::Client, &parsed);
-        // Other nodes report their certificates themselves.
+        // Skip other nodes, which report their own certificates.
         let is_ignored = certificate.urgency(now) == Urgency::None
             || (self.enforces_roles() && self.check_peer(common_name(leaf).as_deref()).is_ok());
         let clients = &mut self.state().clients;
@@ -101,7 +104,7 @@ impl Node {
         }
     }
 
-    /// The expiring certificates of clients that have connected recently.
+    /// Returns the expiring certificates of recently connected clients.
     pub(crate) fn clients(&self, now: Duration) -> Vec<Certificate> {
         let clients = &mut self.state().clients;
         clients.retain(|_, (_, seen)| now.saturating_sub(*seen) < CLIENT_REMEMBERED_FOR);
@@ -109,7 +112,7 @@ impl Node {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no code under this lock panics")
+        self.state.lock().expect("node TLS state mutex poisoned")
     }
 }
 

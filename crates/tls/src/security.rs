@@ -1,4 +1,4 @@
-//! How a process speaks with others.
+//! Opens and accepts connections according to a process's TLS settings.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -20,14 +20,16 @@ use crate::{
     stream::read_ahead,
 };
 
-/// The first byte of a TLS connection: a record of the handshake. Requests of HTTP begin with letters.
+/// The first byte of a TLS connection, the content type of a handshake record. HTTP requests start
+/// with a letter instead.
 const HANDSHAKE: u8 = 22;
 
-/// How long a client that was refused may take to hear why.
+/// How long to keep a connection open after a failed handshake, so that the client can read the TLS
+/// alert.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// How a process speaks with others: in plain text (the default), by TLS, or, while a cluster moves over, with each as it can.
-/// Clones share their certificates.
+/// A process's transport security: plaintext (the default), TLS, or both while a cluster migrates
+/// to TLS. Clones share the same certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
     certificates: Option<Arc<Watched<Configs>>>,
@@ -36,28 +38,29 @@ pub struct Security {
     takes_plain: bool,
 }
 
-/// What a connection is for.
+/// The application protocol of a connection, which determines the ALPN offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaks {
-    /// gRPC.
+    /// gRPC over HTTP/2.
     Grpc,
-    /// A request of HTTP/1.
+    /// HTTP/1.
     Http,
 }
 
 impl Security {
-    /// TLS with the certificates in `files`, and nothing else.
+    /// Loads the certificates in `files` and requires TLS for all connections.
     ///
     /// # Errors
-    /// A file is missing or damaged, or they don't belong together.
+    /// Fails if a file is missing or malformed, or if the key does not match the certificate.
     pub fn open(files: Files) -> Result<Security, Error> {
         Security::open_as(files, None)
     }
 
-    /// Like [`Security::open`], for a store or scheduler. With `peers`, every server that it dials needs the role `peer`.
+    /// Like [`Security::open`], but for a store or scheduler. If `peers` is given, every server
+    /// that this node connects to must have the role `peer`.
     ///
     /// # Errors
-    /// As [`Security::open`].
+    /// Fails in the same cases as [`Security::open`].
     pub fn open_node(files: Files, peers: Option<PeerCheck>) -> Result<Security, Error> {
         Security::open_as(files, Some(Arc::new(Node::new(peers))))
     }
@@ -76,15 +79,17 @@ impl Security {
         Ok(Security { certificates: Some(Arc::new(certificates)), node, takes_plain: false })
     }
 
-    /// Declares that others dial this node at `address` (`HOST:PORT`). A certificate that does not cover the host is reported
-    /// as a defect, and a reload does not switch to one. Does nothing for a client.
+    /// Declares `address` (`HOST:PORT`) as an advertised address of this node. A certificate that
+    /// does not cover the host is reported as a defect, and is not accepted on reload. Does nothing
+    /// for a client.
     pub fn advertise(&self, address: &str) {
         if let (Some(node), Ok(host)) = (&self.node, host(address)) {
             node.add_host(host);
         }
     }
 
-    /// Describes the certificates in use, after reloading files that have changed. `None` without TLS.
+    /// Returns a report on the certificates in use, after reloading any changed files. Returns
+    /// `None` if TLS is disabled.
     pub fn report(&self) -> Option<Report> {
         let configs = self.certificates.as_ref()?.current();
         let (node, now) = (self.node.as_deref(), UnixTime::now());
@@ -110,26 +115,29 @@ impl Security {
         })
     }
 
-    /// The same, but who speaks no TLS yet is spoken with in plain text: accepted, and dialled.
+    /// Additionally allows plaintext, both for incoming connections and as a fallback for servers
+    /// that do not use TLS yet.
     pub fn or_plain(self) -> Security {
         Security { takes_plain: true, ..self }
     }
 
-    /// Whether there are certificates.
+    /// Returns whether TLS is configured.
     pub fn has_tls(&self) -> bool {
         self.certificates.is_some()
     }
 
-    /// Whether plain text is taken.
+    /// Returns whether plaintext connections are allowed.
     pub fn takes_plain(&self) -> bool {
         self.takes_plain || !self.has_tls()
     }
 
-    /// Opens a connection to `address`, `HOST:PORT`. The other side has to show a certificate for that host. If this process
-    /// is a node with a roles file, the certificate also needs the role `peer`.
+    /// Connects to `address` (`HOST:PORT`). With TLS, the server's certificate must be valid for
+    /// that host. If this process is a node with a roles file, the certificate must also have the
+    /// role `peer`.
     ///
     /// # Errors
-    /// Nobody is there, or it is not who it should be.
+    /// Fails if the server is unreachable, the handshake fails, or the server's certificate is
+    /// rejected.
     pub async fn connect(&self, address: &str, speaks: Speaks) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
@@ -157,11 +165,13 @@ impl Security {
         }
     }
 
-    /// Finds out what a client speaks, and takes it in. Plain text is told by the first byte, and left to the caller, who
-    /// knows whether it is [taken](Security::takes_plain), and can say so in the client's language.
+    /// Accepts a connection, detecting TLS from its first byte. A plaintext connection is always
+    /// returned. The caller must check [`Security::allows_plaintext`], and can then reject the
+    /// client in its own protocol.
     ///
     /// # Errors
-    /// The client went away, or its certificate is none of this authority, or has expired. It has been told why.
+    /// Fails if the client disconnects or the handshake fails, for example on an untrusted or
+    /// expired certificate. The client is sent a TLS alert with the reason.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
         let mut first = [0];
@@ -188,13 +198,15 @@ impl Security {
     }
 }
 
-/// Connects to the first of a host's addresses that accepts.
+/// Connects to a host's addresses with staggered attempts, and returns the first connection that
+/// succeeds.
 async fn dial(address: &str) -> io::Result<TcpStream> {
-    /// The head start of each address. An address that drops packets must not use up the caller's timeout.
+    /// The delay before the next address is tried as well. An address that drops packets must not
+    /// consume the caller's whole timeout.
     const HEAD_START: Duration = Duration::from_millis(250);
     let mut addresses = tokio::net::lookup_host(address).await?;
     let mut attempts = tokio::task::JoinSet::new();
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "host name did not resolve to any address");
     let stream = loop {
         if let Some(address) = addresses.next() {
             attempts.spawn(TcpStream::connect(address));
@@ -208,19 +220,20 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
             Err(_) => {}
         }
     };
-    // Small requests must not wait for more of them.
+    // Disable Nagle's algorithm, so that small requests are sent immediately.
     let _ = stream.set_nodelay(true);
     Ok(stream)
 }
 
-/// The name that the other side's certificate has to have.
+/// Returns the server name that the certificate at `address` must be valid for.
 fn host(address: &str) -> io::Result<ServerName<'static>> {
     let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
     let address: Address = address.parse().map_err(|error| wrong(format!("{address} {error}")))?;
-    // Certificates have neither the zone of a link-local address nor the trailing dot of a fully qualified name.
+    // Strip the IPv6 zone and the trailing dot of a fully qualified name, since certificates
+    // contain neither.
     let host = address.host.split('%').next().unwrap_or_default().trim_end_matches('.');
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        wrong(format!("\"{host}\" is not a host name or IP address that a certificate can have"))
+        wrong(format!("\"{host}\" is not a valid host name or IP address for TLS verification"))
     })
 }
 
@@ -229,13 +242,15 @@ fn knows_no_tls(error: &io::Error) -> bool {
     is_cut_short(error) || matches!(cause, Some(rustls::Error::InvalidMessage(_)))
 }
 
-/// What a server does that can't make sense of a handshake, and says nothing.
+/// Returns whether the peer closed the connection. A plaintext server typically does this when it
+/// receives a TLS handshake.
 fn is_cut_short(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
-/// Reads what the client still sends: closed earlier, the connection would be reset, and the client might never read why.
+/// Shuts down the write half and discards the remaining input. Closing with unread data would reset
+/// the connection, and the client might never see the TLS alert.
 async fn hear_out(mut stream: BufReader<TcpStream>) -> io::Result<()> {
     stream.shutdown().await?;
     let mut rest = [0; 4096];

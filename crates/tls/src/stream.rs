@@ -1,4 +1,4 @@
-//! A connection that is TLS or plain text.
+//! A TCP stream that is either TLS or plaintext.
 
 use std::{
     io::{self, IoSlice},
@@ -22,33 +22,36 @@ use crate::{
     node::Node,
 };
 
-/// How often a connection to another node checks that the other node still has the role `peer`.
+/// How often a connection to another node rechecks that the remote node has the role `peer`.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How much is read from the system at once. rustls asks for 4 KiB, a quarter of the longest record.
+/// The socket read buffer size. Unbuffered, rustls reads 4 KiB at a time, a quarter of the maximum
+/// TLS record size.
 const READ_AHEAD: usize = 16 << 10;
 
-/// What TLS is spoken over.
+/// Wraps a socket in the read buffer used underneath TLS.
 pub(crate) fn read_ahead(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(READ_AHEAD, stream)
 }
 
-/// A connection. What the other side says against its certificate comes as an error of the first read.
+/// A TLS or plaintext connection. If the server rejects the client's certificate, the client sees
+/// the error on its first read.
 #[derive(Debug)]
 pub enum Stream {
-    /// Plain text.
+    /// A plaintext connection.
     Plain(TcpStream),
-    /// TLS.
+    /// A TLS connection.
     Tls(Box<Encrypted>),
 }
 
-/// A TLS connection.
+/// The state of an established TLS connection.
 #[derive(Debug)]
 pub struct Encrypted {
     stream: TlsStream<BufReader<TcpStream>>,
-    /// The certificates with which the connection was made.
+    /// The local TLS configuration at the time of the handshake, used to explain errors.
     own: Arc<Configs>,
-    /// Set if the other side needs the role `peer`: the node that checks, and the time of the next check.
+    /// If the remote side must have the role `peer`, the local node that checks this and the time
+    /// of the next check.
     role_check: Option<(Arc<Node>, Instant)>,
 }
 
@@ -57,7 +60,8 @@ impl Encrypted {
         Encrypted { stream, own, role_check: None }
     }
 
-    /// Requires the role `peer` of the other side, now and for as long as data is sent to it.
+    /// Requires the remote side to have the role `peer`. The role is checked now, and periodically
+    /// on later writes.
     pub(crate) fn require_peer(&mut self, node: Arc<Node>) -> io::Result<()> {
         self.role_check = Some((node, Instant::now()));
         self.check_role()
@@ -80,12 +84,12 @@ fn peer_name(stream: &TlsStream<BufReader<TcpStream>>) -> Option<String> {
 }
 
 impl Stream {
-    /// Whether it is encrypted.
+    /// Returns whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
-    /// What the system knows it as.
+    /// Returns the underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Stream::Plain(stream) => stream,
@@ -93,7 +97,8 @@ impl Stream {
         }
     }
 
-    /// The name in the certificate of the other side: its common name, if it has just one.
+    /// Returns the common name of the peer's certificate. Returns `None` for plaintext, or unless
+    /// the certificate has exactly one common name.
     pub fn peer_name(&self) -> Option<String> {
         match self {
             Stream::Plain(_) => None,
@@ -109,7 +114,7 @@ impl Stream {
     }
 }
 
-/// Calls a method of what is inside.
+/// Forwards a poll method to the inner stream, rewriting TLS errors for operators.
 macro_rules! inside {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self.get_mut() {

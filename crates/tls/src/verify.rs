@@ -1,4 +1,5 @@
-//! Wraps the verifiers of rustls to make their errors precise. A wrapper accepts exactly what the wrapped verifier accepts.
+//! Wraps the rustls certificate verifiers to give more precise errors. A wrapper accepts exactly
+//! the certificates that the inner verifier accepts.
 
 use std::{iter, sync::Arc};
 
@@ -11,7 +12,7 @@ use rustls::{
 
 use crate::defect::Defect;
 
-/// A verifier whose errors carry a [`Defect`] where the error of rustls is vague.
+/// A verifier that replaces vague rustls errors with a specific [`Defect`].
 #[derive(Debug)]
 pub(crate) struct Explaining<V: ?Sized> {
     pub(crate) inner: Arc<V>,
@@ -35,7 +36,7 @@ impl<V: ?Sized> Explaining<V> {
     }
 }
 
-/// The methods that both verifier traits have.
+/// Implements the methods that the client and server verifier traits have in common.
 macro_rules! handshake_signatures {
     () => {
         fn verify_tls12_signature(

@@ -1,4 +1,5 @@
-//! What files held when they were last good. They are looked at when somebody asks, once a second at most.
+//! Hot reloading of values loaded from files. The files are polled on access, at most once per
+//! second, and the last good value is kept if a reload fails.
 
 use std::{
     fmt,
@@ -11,10 +12,10 @@ use std::{
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
-/// The least time between two looks.
+/// The minimum time between checks for changed files.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// By which it shows that a file is another one than before: its inode, length and time. `None`: it is not there.
+/// A file's inode, size and mtime, used to detect changes. `None` if the file cannot be accessed.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
 type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
@@ -22,7 +23,7 @@ type Load<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 /// Decides whether a reloaded value (second argument) may replace the current one (first argument).
 type Accept<T> = Box<dyn Fn(&T, &T) -> Result<(), String> + Send + Sync>;
 
-/// What is made of some files, made anew when they change.
+/// A value that is loaded from files and reloaded when they change.
 pub struct Watched<T> {
     files: Vec<PathBuf>,
     load: Load<T>,
@@ -32,23 +33,24 @@ pub struct Watched<T> {
 }
 
 struct Watch {
-    /// Those of the files that are in use.
+    /// The stamps of the files from which the current value was loaded.
     stamps: Vec<Stamp>,
     next: Instant,
-    /// What was last said about new files that can't be used.
+    /// The last reload error that was logged, to avoid repeating it.
     said: Option<String>,
 }
 
 impl<T: Send + Sync + 'static> Watched<T> {
-    /// What `load` makes of `files` now.
+    /// Loads the initial value with `load`, and watches `files` for changes.
     ///
     /// # Errors
-    /// Those of `load`.
+    /// Returns the error from `load`.
     pub fn open(
         files: Vec<PathBuf>,
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Watched<T>, String> {
-        // Before the files are read: what changes meanwhile is seen at the first look.
+        // Take the stamps before loading, so that a concurrent change is detected by the first
+        // poll.
         let stamps = stamps(&files);
         let current = ArcSwap::from_pointee(load()?);
         let watch = Watch { stamps, next: Instant::now() + LOOK_EVERY, said: None };
@@ -56,7 +58,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         Ok(Watched { files, load, accept, current, watch: Mutex::new(watch) })
     }
 
-    /// Reloads only if `accept(current, new)` succeeds. Rejected files are tried again at every check.
+    /// Allows a reload only if `accept(current, new)` succeeds. Rejected files are retried on every
+    /// poll.
     pub(crate) fn reload_if(
         self,
         accept: impl Fn(&T, &T) -> Result<(), String> + Send + Sync + 'static,
@@ -64,9 +67,9 @@ impl<T: Send + Sync + 'static> Watched<T> {
         Watched { accept: Box::new(accept), ..self }
     }
 
-    /// What is made of them at the moment.
+    /// Returns the current value, first reloading it if a poll is due and the files have changed.
     pub fn current(&self) -> Arc<T> {
-        // Whoever comes while somebody looks takes what there is.
+        // If another thread is already polling, return the current value instead of waiting.
         if let Ok(mut watch) = self.watch.try_lock() {
             let now = Instant::now();
             if watch.next <= now {
@@ -77,7 +80,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         self.current.load_full()
     }
 
-    /// Takes new files if they are whole. A certificate and its key are two files, and seldom change at the same moment.
+    /// Reloads the value if the files have changed. A failed reload is retried on the next poll,
+    /// because a certificate and its key are rarely replaced at the same instant.
     fn look(&self, watch: &mut Watch) {
         let stamps = stamps(&self.files);
         if stamps == watch.stamps {
@@ -89,7 +93,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
             Ok(new) => {
                 self.current.store(Arc::new(new));
                 (watch.stamps, watch.said) = (stamps, None);
-                tracing::info!(file, "files have changed, and are in use");
+                tracing::info!(file, "reloaded changed files");
             }
             Err(error) if watch.said.as_ref() != Some(&error) => {
                 tracing::warn!(

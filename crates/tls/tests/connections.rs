@@ -1,6 +1,6 @@
-//! Both sides of a connection, with certificates of every kind.
+//! Tests both sides of a connection with valid and defective certificates.
 
-#![allow(clippy::unwrap_used, reason = "a panic is how a test says no")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::{
     io,
@@ -25,15 +25,15 @@ use tokio::{
 
 const DAY: u64 = 24 * 3600;
 
-/// These days from now on, counted from yesterday.
-#[allow(clippy::disallowed_methods, reason = "certificates are judged by the machine's clock")]
+/// Converts a range of day numbers to a validity period. Day 10 is now.
+#[allow(clippy::disallowed_methods, reason = "certificates are validated against the system clock")]
 fn days(days: Range<u64>) -> Range<Duration> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     let day = |day: u64| now + Duration::from_secs(day * DAY) - Duration::from_secs(10 * DAY);
     day(days.start)..day(days.end)
 }
 
-/// The tenth day is today.
+/// A validity period from yesterday to tomorrow.
 const GOOD: Range<u64> = 9..11;
 
 fn authority() -> TempDir {
@@ -57,7 +57,7 @@ fn client(dir: &Path) -> Files {
     issue(dir, "client", &[], Purpose::Client, GOOD)
 }
 
-/// A server that answers each connection with "tls" or "plain". Returns its address.
+/// Starts a server that responds to each connection with "tls" or "plain". Returns its address.
 async fn serve(security: Security) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -78,7 +78,7 @@ async fn serve(security: Security) -> String {
     address
 }
 
-/// What the server says, or why it says nothing.
+/// Sends a request and returns the server's response or the error message.
 async fn ask(security: &Security, address: &str) -> Result<String, String> {
     let asked = async {
         let mut stream: Stream = security.connect(address, Speaks::Grpc).await?;
@@ -106,16 +106,16 @@ async fn who_shows_a_certificate_of_the_authority_comes_in_and_others_hear_why_n
     let expired = from(issue(ours, "expired", &[], Purpose::Client, 1..4));
     let early = from(issue(ours, "early", &[], Purpose::Client, 12..14));
     for (who, why) in [
-        (&nobody, "asks for a certificate, and got none"),
-        (&foreign, "refuses this certificate: it is of another authority, or an intermediate"),
-        (&expired, "refuses this certificate: it has expired (at 2"),
-        (&early, "refuses this certificate: it is not valid yet (not before 2"),
-        (&from(client(theirs)), "its certificate is of another authority, or an intermediate"),
+        (&nobody, "server requires a client certificate, but none was provided"),
+        (&foreign, "peer rejected the local certificate: it was issued by an untrusted CA, or an intermediate"),
+        (&expired, "peer rejected the local certificate: it has expired (at 2"),
+        (&early, "peer rejected the local certificate: it is not valid yet (not before 2"),
+        (&from(client(theirs)), "peer certificate was issued by an untrusted CA, or an intermediate"),
     ] {
         let error = ask(who, &server).await.unwrap_err();
         assert!(error.starts_with(why) && error.ends_with(" [TK2012]"), "{error}");
     }
-    // It says plain text, and leaves it to the caller what to do about it.
+    // `accept` returns plaintext connections, and leaves it to the caller to reject them.
     assert_eq!(ask(&Security::default(), &server).await, Ok("plain".to_owned()));
 }
 
@@ -126,14 +126,13 @@ async fn a_server_has_to_be_the_one_that_was_dialled() {
     let asker = Security::open(client(dir)).unwrap();
     let elsewhere = issue(dir, "elsewhere", &["10.0.0.5", "store.local"], Purpose::Node, GOOD);
     let server = serve(Security::open(elsewhere).unwrap()).await;
-    let why = "its certificate is for 10.0.0.5, store.local, not for 127.0.0.1: issue it again with 127.0.0.1 in \
-               subjectAltName (`tinykv cert issue --host 127.0.0.1`) [TK2012]";
+    let why = "peer certificate is valid for 10.0.0.5, store.local, not for 127.0.0.1: reissue it with 127.0.0.1 in subjectAltName (`tinykv cert issue --host 127.0.0.1`) [TK2012]";
     assert_eq!(ask(&asker, &server).await, Err(why.to_owned()));
-    // Who has a client's certificate can't pass for a server.
+    // A client certificate must not be usable as a server certificate.
     let thief = issue(dir, "thief", &["127.0.0.1"], Purpose::Client, GOOD);
     let server = serve(Security::open(thief).unwrap()).await;
     let why = ask(&asker, &server).await.unwrap_err();
-    assert!(why.starts_with("its certificate is for another purpose"), "{why}");
+    assert!(why.starts_with("peer certificate is not valid for server authentication"), "{why}");
 }
 
 #[tokio::test]
@@ -147,10 +146,10 @@ async fn plain_text_is_spoken_with_those_who_know_no_tls_only_while_a_cluster_mo
     let why = ask(&security, &old).await.unwrap_err();
     assert!(why.ends_with("[TK2011]"), "{why}");
     assert!(moving.takes_plain() && !security.takes_plain());
-    // A certificate that is refused is no reason to do without.
+    // A certificate error must not trigger the plaintext fallback.
     let nobody = Files { ca: authority.path().join("ca.pem"), ..Files::default() };
     let nobody = Security::open(nobody).unwrap().or_plain();
-    let why = "asks for a certificate, and got none [TK2012]";
+    let why = "server requires a client certificate, but none was provided [TK2012]";
     assert_eq!(ask(&nobody, &new).await, Err(why.to_owned()));
 }
 
@@ -163,14 +162,14 @@ async fn new_files_are_taken_over_once_they_are_whole() {
     let server = serve(Security::open(files.clone()).unwrap()).await;
     assert!(ask(&asker, &server).await.is_err());
 
-    // The new certificate is there, and its key is not.
+    // Install the new certificate, but keep the old key.
     let old_key = std::fs::read(&files.key).unwrap();
     node(dir);
     let new_key = std::fs::read(&files.key).unwrap();
     std::fs::write(&files.key, old_key).unwrap();
     later().await;
     let why = ask(&asker, &server).await.unwrap_err();
-    assert!(why.contains("not for 127.0.0.1"), "the old one is in use: {why}");
+    assert!(why.contains("not for 127.0.0.1"), "the old certificate must still be in use: {why}");
     std::fs::write(&files.key, new_key).unwrap();
     later().await;
     assert_eq!(ask(&asker, &server).await, Ok("tls".to_owned()));
@@ -202,11 +201,11 @@ fn what_does_not_belong_together_is_refused_with_the_file() {
     };
     assert_eq!(
         why(Files { key: other.key, ..node.clone() }),
-        "other-key.pem: is not the key of node.pem: use the certificate and the key that were issued together"
+        "other-key.pem: does not match the certificate node.pem: use the certificate and the key that were issued together"
     );
     assert!(why(Files { ca: ours.join("x.pem"), ..node.clone() }).starts_with("x.pem: "));
     let swapped = Files { cert: node.key.clone(), ..node };
-    assert_eq!(why(swapped), "node-key.pem: has no certificate in PEM");
+    assert_eq!(why(swapped), "node-key.pem: contains no PEM certificate");
 
     let refused = |dir: &Path, name: &str| {
         let wanted = Wanted {
@@ -220,19 +219,19 @@ fn what_does_not_belong_together_is_refused_with_the_file() {
     for name in ["", "ca", "a/b", "..", "a-key", "ä", &"n".repeat(65)] {
         refused(ours, name);
     }
-    assert!(authority::create(ours, days(GOOD)).unwrap_err().to_string().contains("there already"));
+    assert!(authority::create(ours, days(GOOD)).unwrap_err().to_string().contains("already exists"));
     std::fs::copy(theirs.join("ca.pem"), ours.join("ca.pem")).unwrap();
-    assert!(refused(ours, "a").contains("is not an authority"), "{}", refused(ours, "a"));
+    assert!(refused(ours, "a").contains("is not a CA certificate"), "{}", refused(ours, "a"));
 }
 
-/// Advances the clock past the intervals at which files and roles are checked.
+/// Advances the clock past the file poll and role check intervals.
 async fn later() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(2)).await;
     tokio::time::resume();
 }
 
-/// Files made by `fixtures/generate.sh`.
+/// Returns the paths of fixtures generated by `fixtures/generate.sh`.
 fn fixture(ca: &str, cert: &str, key: &str) -> Files {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let (ca, cert, key) = (format!("{ca}.pem"), format!("{cert}.pem"), format!("{key}.key"));
@@ -246,7 +245,8 @@ fn assert_names(text: &str, cause: &str, fix: &str) {
     );
 }
 
-/// Connects `client` to `server`. Returns the errors of both sides.
+/// Connects `client` to `server`, expecting the handshake to fail. Returns the client's and the
+/// server's error.
 async fn both_errors(client: &Security, server: &Security) -> [String; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -259,12 +259,12 @@ async fn both_errors(client: &Security, server: &Security) -> [String; 2] {
 fn files_that_cannot_be_loaded_are_explained() {
     for (cert, key, cause, fix) in [
         ("v1", "leaf", "v1.pem: is an X.509 version 1", "-extfile"),
-        ("p521", "p521", "p521.pem: has an unsupported key (ECDSA on the curve P-521)", "P-256"),
+        ("p521", "p521", "p521.pem: has an unsupported key (ECDSA on curve P-521)", "P-256"),
         ("rsa1024", "rsa1024", "RSA with 1024 bits", "2048"),
         ("good", "encrypted", "encrypted.key: is encrypted", "openssl pkey"),
         ("good", "encrypted-legacy", "is encrypted", "openssl pkey"),
         ("ca", "leaf", "starts with a CA certificate", "must start with"),
-        ("good", "p521", "is not the key of", "issue a new certificate"),
+        ("good", "p521", "does not match the certificate", "issue a new certificate"),
     ] {
         assert_names(
             &Security::open(fixture("ca", cert, key)).unwrap_err().to_string(),
@@ -283,12 +283,13 @@ fn files_that_cannot_be_loaded_are_explained() {
         assert_names(&error.unwrap_err().to_string(), cause, fix);
     }
     let error = Security::open(Files { key: good.cert.clone(), ..good }).unwrap_err();
-    assert_names(&error.to_string(), "has no private key", "name the key file");
+    assert_names(&error.to_string(), "contains no PEM private key", "check the key path");
 }
 
 #[tokio::test]
 async fn rejected_certificates_are_explained_on_both_sides() {
-    // The CA file, the certificate, whether it fails as a client and as a server, the cause and the fix.
+    // Each case lists the CA file, the certificate, whether it fails as a client and as a server,
+    // and the expected cause and fix.
     for (ca, cert, fails_as, cause, fix) in [
         ("ca", "server-only", [true, false], "lacks clientAuth", "both serverAuth and clientAuth"),
         ("ca", "client-only", [false, true], "lacks serverAuth", "--role peer"),
@@ -301,7 +302,7 @@ async fn rejected_certificates_are_explained_on_both_sides() {
         ("rsa1024-ca", "of-rsa1024-ca", [true, true], "RSA with 1024 bits", "use a CA with"),
         ("ca", "chain", [false, false], "", ""),
     ] {
-        // The other side has a good certificate, and both sides trust both CAs.
+        // The other side has a valid certificate, and both sides trust both CAs.
         let (bad, good) = (fixture(ca, cert, "leaf"), fixture("ca", "good", "leaf"));
         let cas = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&cas, [&bad.ca, &good.ca].map(|ca| std::fs::read(ca).unwrap()).concat())
