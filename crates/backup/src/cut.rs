@@ -1,8 +1,9 @@
-//! Where a piece ends.
+//! Content-defined chunking of sorted key-value pairs.
 //!
-//! Each key decides by its hash whether a piece begins with it, more likely so the larger its pair is: pieces have
-//! [`TARGET`] bytes on average, whatever the pairs are like. Since no other key is asked, a new or changed pair changes the
-//! piece that it is in and leaves all others as they were.
+//! The hash of a key decides whether a new chunk starts at that key. The probability is
+//! proportional to the size of the pair, so chunks average [`TARGET_BYTES`] for any pair size. The
+//! decision does not depend on other keys. An insert or update therefore only affects the
+//! surrounding chunk, and all other chunks are deduplicated.
 
 use client::LastingPair;
 use types::Bytes;
@@ -10,13 +11,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::piece::{self, Piece, PieceId};
 
-/// Bytes of a piece on average. Smaller ones find more that has not changed, larger ones are fewer files.
+/// The average chunk size. Smaller chunks deduplicate better, but produce more files.
 pub(crate) const TARGET: u64 = 4 << 20;
 
-/// No piece is larger, unless it is one pair: several of them are in memory at once.
+/// The maximum chunk size, which bounds memory use because several chunks are buffered
+/// concurrently. Only a chunk with a single pair can be larger.
 pub(crate) const MOST: u64 = 4 * TARGET;
 
-/// Cuts the pairs of a section into pieces.
+/// Splits the pairs of a section into chunks.
 #[derive(Debug)]
 pub(crate) struct Cutter {
     target: u64,
@@ -26,19 +28,19 @@ pub(crate) struct Cutter {
     pairs: u64,
 }
 
-/// A piece that is not stored yet.
+/// A complete chunk that has not been stored yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cut {
-    /// As [`Piece::start`].
+    /// The chunk's start key. See [`Chunk::start`].
     pub(crate) start: Bytes,
-    /// How many pairs it has.
+    /// The number of pairs in the chunk.
     pub(crate) pairs: u64,
-    /// They.
+    /// The encoded pairs, uncompressed.
     pub(crate) contents: Vec<u8>,
 }
 
 impl Cut {
-    /// What a manifest says of it.
+    /// Hashes the contents and returns the chunk's manifest entry.
     pub(crate) fn piece(&self) -> Piece {
         Piece {
             id: PieceId::of(&self.contents),
@@ -50,7 +52,7 @@ impl Cut {
 }
 
 impl Cutter {
-    /// For the pairs of a section that begins at `start`.
+    /// Creates a chunker for a section with the start key `start`.
     pub(crate) fn new(start: Bytes) -> Cutter {
         Cutter::with_target(start, TARGET, MOST)
     }
@@ -59,7 +61,7 @@ impl Cutter {
         Cutter { target, most, start, contents: Vec::new(), pairs: 0 }
     }
 
-    /// Takes the next pair. Returns the piece that ends before it, if one does.
+    /// Appends a pair. Returns the previous chunk if this pair starts a new one.
     pub(crate) fn push(&mut self, pair: &LastingPair) -> Option<Cut> {
         let len = piece::encoded_len(pair);
         let is_full = self.most < self.contents.len() as u64 + len;
@@ -70,7 +72,7 @@ impl Cutter {
         done
     }
 
-    /// The last piece, if there is anything in it.
+    /// Returns the final chunk, or `None` if it is empty.
     pub(crate) fn finish(mut self) -> Option<Cut> {
         (self.pairs != 0).then(|| self.take(Bytes::new()))
     }
@@ -84,7 +86,7 @@ impl Cutter {
     }
 
     fn begins_with(&self, key: &[u8], len: u64) -> bool {
-        // A number below the target, each as likely as the others.
+        // Map the key's hash uniformly onto `0..target`.
         let drawn = (u128::from(xxh3_64(key)) * u128::from(self.target)) >> 64;
         drawn < u128::from(len)
     }

@@ -1,67 +1,68 @@
-//! Why a backup or a restore did not come to its end.
+//! Errors from backup, restore, verify and prune.
 
 use types::{Bytes, Code, codec::DecodeError, key::display};
 
-/// The result of a step.
+/// The result of a backup or restore operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a backup or a restore did not come to its end. What was done until then is kept, and gone on with.
+/// A backup or restore failure. Progress is kept, and rerunning the operation resumes it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The cluster did not do what it was asked.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Cluster(#[from] client::Error),
-    /// The place of the backups fails.
+    /// An operation on the backup storage failed.
     #[error("{name}: {reason}")]
     Storage {
-        /// Which file or folder.
+        /// The affected file or directory.
         name: String,
-        /// What happened.
+        /// The cause of the failure.
         reason: String,
     },
     /// The object store ignores a precondition, so its lock would not exclude other writers.
     #[error("cannot lock {name}: the server ignores {header} on writes")]
     Unconditional {
-        /// The repository.
+        /// The location of the repository.
         name: String,
         /// The HTTP header that the server ignores.
         header: &'static str,
     },
-    /// Bytes are not those that were written.
-    #[error("{name} is damaged: {what}")]
+    /// A backup file is missing or fails validation.
+    #[error("{name} is corrupt: {what}")]
     Damaged {
-        /// Which file.
+        /// The name of the corrupt file.
         name: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: String,
     },
-    /// A file of a later release.
+    /// A backup file was written by a newer version.
     #[error("{name}: {what}")]
     Newer {
-        /// Which file.
+        /// The name of the file.
         name: String,
-        /// How it is seen.
+        /// The decode error that identifies the unsupported format.
         what: DecodeError,
     },
-    /// The place has no such backup.
+    /// The repository does not contain the requested backup, or the backup lacks the requested
+    /// keyspace.
     #[error("{0}")]
     NotFound(String),
-    /// Somebody else writes to the place.
+    /// Another process holds the repository's write lock.
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
-    /// The cluster has data where the backup goes.
-    #[error("key {} exists in the cluster, but is missing from the backup or has another value there", display(.0))]
+    /// The restore's target range contains a key that conflicts with the backup.
+    #[error("key {} exists in the cluster, but is missing from the backup or has a different value in it", display(.0))]
     Occupied(Bytes),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]
     NoDestination(String),
-    /// Versions were removed that the backup still needed.
-    #[error("the versions of the backup's moment are gone")]
+    /// GC has advanced past the backup timestamp, so the snapshot can no longer be read.
+    #[error("the GC safe point has passed the backup timestamp")]
     Outdated,
 }
 
 impl Error {
-    /// A file that could not be read as what it should be.
+    /// Converts a decode error for the file `name` to `Newer` or `Corrupt`.
     pub(crate) fn undecodable(name: impl Into<String>, error: DecodeError) -> Error {
         let name = name.into();
         match error.is_newer() {
@@ -70,7 +71,7 @@ impl Error {
         }
     }
 
-    /// The row of the catalogue.
+    /// Returns the error code from the error catalogue.
     pub fn code(&self) -> Code {
         match self {
             Error::Cluster(error) => error.code(),

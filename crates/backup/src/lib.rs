@@ -1,26 +1,29 @@
-//! Backups of a cluster that goes on working, and their way back.
+//! Online backup and restore of a cluster.
 //!
-//! A *place* (a folder, or a part of an object store) holds any number of backups. The pairs of a cluster are cut into **pieces**, each a file whose
-//! name is the hash of what it holds; a **manifest** for each backup says which pieces it consists of. Data that have
-//! not changed since the last backup give the same pieces, which are there already. docs/backup-format.md describes
-//! every byte.
+//! A *repository* holds any number of backups in a local directory or under a prefix in an object
+//! store. The cluster's key-value pairs are split into **chunks**. Each chunk is a file named after
+//! the hash of its contents. Each backup has a **manifest** that lists its chunks. Unchanged data
+//! produces identical chunks, so backups share them. docs/backup-format.md specifies the format.
 //!
-//! | file | what |
+//! | module | purpose |
 //! |---|---|
-//! | `piece.rs` | pairs as bytes, and the hash that names them |
-//! | `cut.rs` | where a piece ends, so that a change moves few of them |
-//! | `manifest.rs` | what a backup consists of, and what is still to be read |
-//! | `target.rs` | where restored pairs go, and what has to change there |
-//! | `routes.rs` | which keyspace of a backup goes to which keyspace of a cluster |
-//! | `retention.rs` | what is removed when backups have grown old |
-//! | `pages.rs`, `rate.rs` | how much is read at once, and how fast |
-//! | `shell/` | reads and writes clusters and places |
+//! | `chunk.rs` | chunk encoding and chunk ids |
+//! | `chunker.rs` | content-defined chunk boundaries |
+//! | `manifest.rs` | manifest encoding, and the key ranges still to be backed up |
+//! | `target.rs` | key prefix rewriting, and the diff between a backup and a cluster |
+//! | `routes.rs` | mapping of a backup's keyspaces to those of a cluster |
+//! | `retention.rs` | selection of expired backups and unreferenced chunks |
+//! | `pages.rs`, `rate.rs` | scan page sizing and rate limiting |
+//! | `shell/` | I/O against clusters and backup storage |
 //!
 //! Invariants:
-//! 1. A manifest is written after all its pieces are durable. What was cut short is no backup, and is gone on with.
-//! 2. Nothing read from a place is believed before its checksum and its hash are right.
-//! 3. Transactional data are those of one timestamp, whose versions are held while they are read. Raw data have no
-//!    versions: those of a region are of one moment, which the manifest names.
+//! 1. A manifest is written only after all of its chunks are durable. An interrupted backup has no
+//!    manifest, and the next run resumes it.
+//! 2. Data read from backup storage is used only after its checksum and hash have been verified.
+//! 3. Transactional data is a snapshot at the backup timestamp. A service safe point protects the
+//!    snapshot from GC while it is read.
+//! 4. Raw data has no MVCC versions, so it is only consistent per region. The manifest records when
+//!    each region was read.
 #![forbid(unsafe_code)]
 
 mod cut;

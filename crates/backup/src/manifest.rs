@@ -1,8 +1,12 @@
-//! What a backup consists of.
+//! The manifest, which lists the contents of a backup.
 //!
-//! A backup is **sections**, each a range of keys that was read together: of transactional data all as of the backup's
-//! timestamp, of raw data a region as it was at one moment. While a backup is under way each section that is done is a file
-//! of its own, in the form of a manifest with this section alone. Whoever goes on with it reads them and looks for the gaps.
+//! A backup consists of **sections**. A section is a key range that was read as one unit. All
+//! transactional sections are read at the backup timestamp. A raw section comes from a snapshot of
+//! one region.
+//!
+//! A running backup writes a checkpoint file whenever it completes sections. A checkpoint is a
+//! manifest that contains only those sections. To resume, a later run merges the checkpoints and
+//! reads the remaining gaps.
 
 use client::{Keyspace, KeyspaceState, keyspace};
 use types::{
@@ -13,31 +17,32 @@ use types::{
 
 use crate::piece::{Piece, PieceId};
 
-/// The form of a backup's keys. The discriminant is the version of the manifest's format.
+/// The key encoding of a backup. The discriminant is the manifest format version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyForm {
-    /// Keys have no keyspace prefix. Of a v2 cluster, such a backup holds only the keyspace `DEFAULT`.
+    /// Keys have no keyspace prefix. For a v2 cluster, such a backup holds only the keyspace
+    /// `DEFAULT`.
     User = 1,
     /// Keys of a v2 cluster with their prefixes. The backup holds every keyspace and the SQL keys.
     Full = 2,
 }
 
-/// Keys that are in one order, and that no others are between.
+/// An independently ordered set of keys: the transactional keys, or one raw column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Space {
-    /// Transactional ones.
+    /// Transactional keys.
     Txn,
-    /// Raw ones of a column family.
+    /// The raw keys of one column family.
     Raw(Cf),
 }
 
 impl Space {
-    /// The raw ones. They are read together.
+    /// The raw column families. A backup reads all three from the same region snapshot.
     pub const RAW: [Space; 3] =
         [Space::Raw(Cf::Default), Space::Raw(Cf::Lock), Space::Raw(Cf::Write)];
 
-    /// Whether the keys are raw or transactional.
+    /// Returns whether the keys are raw or transactional.
     pub fn kind(self) -> KeyMode {
         match self {
             Space::Txn => KeyMode::Txn,
@@ -60,37 +65,39 @@ impl Space {
     }
 }
 
-/// Whose data a backup has, and of when.
+/// Identifies the source cluster and the timestamp of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The cluster.
+    /// The id of the source cluster.
     pub cluster: ClusterId,
-    /// Its API mode.
+    /// The API mode of the source cluster.
     pub api: ApiMode,
-    /// The moment of transactional data. Raw data were read at or after it.
+    /// The backup timestamp. Transactional data is a snapshot at this timestamp. Raw data was read
+    /// at this time or later.
     pub at: TimeStamp,
     /// Whether keys have their keyspace prefix.
     pub keys: KeyForm,
 }
 
 impl Head {
-    /// The head of a new backup.
+    /// Creates the header for a new backup.
     pub fn new(cluster: ClusterId, api: ApiMode, at: TimeStamp) -> Head {
         let keys = if api == ApiMode::V2 { KeyForm::Full } else { KeyForm::User };
         Head { cluster, api, at, keys }
     }
 
-    /// Whether the backup lacks the SQL keys and every keyspace except `DEFAULT`, as format 1 does in API mode v2.
+    /// Returns true if the backup lacks the SQL keys and every keyspace except `DEFAULT`. This
+    /// applies to format 1 backups of a v2 cluster.
     pub fn is_partial(&self) -> bool {
         self.api == ApiMode::V2 && self.keys == KeyForm::User
     }
 
-    /// Whether both backups are of one cluster and have the same form of keys.
+    /// Returns true if both backups have the same source cluster, API mode and key encoding.
     pub(crate) fn is_compatible(&self, other: &Head) -> bool {
         (self.cluster, self.api, self.keys) == (other.cluster, other.api, other.keys)
     }
 
-    /// The ranges that the sections of a finished backup cover.
+    /// Returns the ranges that the sections of a finished backup must cover.
     pub(crate) fn ranges(&self, kind: KeyMode) -> Vec<KeyRange> {
         match self.keys {
             KeyForm::User => vec![KeyRange::all()],
@@ -98,7 +105,8 @@ impl Head {
         }
     }
 
-    /// The name of the backup: the moment in UTC, `20260131-081500-123`. Names are in the order of time.
+    /// Returns the backup's name, which is its timestamp in UTC, such as `20260131-081500-123`.
+    /// Names sort chronologically.
     pub fn name(&self) -> String {
         let ms = self.at.physical_ms();
         let date = utc(std::time::Duration::from_millis(ms));
@@ -110,52 +118,55 @@ impl Head {
     }
 }
 
-/// A range of keys, read together.
+/// A key range that was backed up as one unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
-    /// Which keys.
+    /// The transactional data or raw column family that the section belongs to.
     pub space: Space,
-    /// The key range, in the backup's [`KeyForm`]. Keys that no piece has did not exist.
+    /// The key range, in the backup's [`KeyForm`]. A key in this range that is in no chunk did not
+    /// exist.
     pub range: KeyRange,
-    /// Raw data: when they were like this, by the clock of the machine that read them, in milliseconds since 1970.
+    /// For raw data, the time of the read in Unix milliseconds, from the clock of the machine that
+    /// ran the backup. Zero for transactional data.
     pub read_at_ms: u64,
-    /// The pairs, in order.
+    /// The section's chunks, in key order.
     pub pieces: Vec<Piece>,
 }
 
-/// What a backup consists of.
+/// The list of sections and keyspaces in a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// Whose data, and of when.
+    /// The source cluster and backup timestamp.
     pub head: Head,
-    /// They, in order.
+    /// The sections, sorted by space and start key.
     pub sections: Vec<Section>,
-    /// The cluster's keyspaces by id, if keys have their prefixes.
+    /// The cluster's keyspaces, sorted by id. Empty unless the keys are in [`KeyForm::Full`].
     pub keyspaces: Vec<Keyspace>,
 }
 
 impl Manifest {
-    /// Nothing is read yet.
+    /// Creates a manifest with no sections.
     pub fn new(head: Head) -> Manifest {
         Manifest { head, sections: Vec::new(), keyspaces: Vec::new() }
     }
 
-    /// Adds sections that were read.
+    /// Adds completed sections, keeping the list sorted.
     pub fn extend(&mut self, sections: impl IntoIterator<Item = Section>) {
         self.sections.extend(sections);
         self.sections.sort_by(|a, b| (a.space, &a.range.start).cmp(&(b.space, &b.range.start)));
     }
 
-    /// What of a space no section has.
+    /// Returns the key ranges of `space` that no section covers.
     pub fn gaps(&self, space: Space) -> Vec<KeyRange> {
         let sections = self.sections.iter().filter(|section| section.space == space);
         subtract(&self.head.ranges(space.kind()), sections.map(|section| &section.range))
     }
 
-    /// What is wrong with it as a finished backup, if something is.
+    /// Checks that the manifest describes a complete backup. Returns a description of the defect if
+    /// sections overlap or leave gaps.
     pub fn flaw(&self) -> Option<&'static str> {
         if !self.is_in_order() {
-            return Some("some of the keys are in two of its sections");
+            return Some("the manifest has overlapping sections");
         }
         let mut spaces: Vec<Space> = self.sections.iter().map(|section| section.space).collect();
         if self.head.keys == KeyForm::Full {
@@ -163,7 +174,7 @@ impl Manifest {
         }
         spaces.dedup();
         let has_gaps = spaces.iter().any(|&space| !self.gaps(space).is_empty());
-        has_gaps.then_some("some of the keys are in none of its sections")
+        has_gaps.then_some("the manifest's sections do not cover all key ranges")
     }
 
     fn is_in_order(&self) -> bool {
@@ -175,12 +186,13 @@ impl Manifest {
         })
     }
 
-    /// Its pieces, those of equal contents several times.
+    /// Iterates over the chunks of all sections. Chunks with identical contents are not
+    /// deduplicated.
     pub fn pieces(&self) -> impl Iterator<Item = &Piece> {
         self.sections.iter().flat_map(|section| &section.pieces)
     }
 
-    /// The file.
+    /// Encodes the manifest as a checksummed file.
     pub fn encode(&self) -> Vec<u8> {
         let Head { cluster, api, at, keys } = self.head;
         let mut out = Writer::new();
@@ -204,10 +216,10 @@ impl Manifest {
         file
     }
 
-    /// Reads a file.
+    /// Decodes a manifest file.
     ///
     /// # Errors
-    /// It is damaged, or of a later release.
+    /// Returns an error if the file is corrupt or was written by a newer version.
     pub fn decode(file: &[u8]) -> Result<Manifest, DecodeError> {
         let (version, payload, read) = codec::get_record(file)?;
         let keys = match version {
@@ -216,7 +228,7 @@ impl Manifest {
             _ => return Err(DecodeError::Newer { found: version.into(), known: 2 }),
         };
         if read != file.len() {
-            return Err(DecodeError::Invalid("end of a manifest"));
+            return Err(DecodeError::Invalid("manifest: trailing bytes"));
         }
         let mut reader = Reader::new(payload);
         let head = Head {
@@ -237,12 +249,13 @@ impl Manifest {
         reader.finish()?;
         match manifest.is_in_order() {
             true => Ok(manifest),
-            false => Err(DecodeError::Invalid("order of sections")),
+            false => Err(DecodeError::Invalid("manifest: sections overlap or are out of order")),
         }
     }
 }
 
-/// The parts of `ranges` that `covered` leaves out. Both are sorted and free of overlaps.
+/// Returns the parts of `ranges` that are not in `covered`. Both inputs must be sorted and
+/// non-overlapping.
 pub(crate) fn subtract<'a>(
     ranges: &[KeyRange],
     covered: impl IntoIterator<Item = &'a KeyRange>,
@@ -259,7 +272,7 @@ pub(crate) fn subtract<'a>(
     parts.filter(|part| !part.is_empty()).collect()
 }
 
-/// Cuts ranges at those of `bounds`, which are in order, that lie inside of them.
+/// Splits each range at the `bounds` that fall inside it. `bounds` must be sorted.
 pub(crate) fn cut_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange> {
     let mut cut = Vec::new();
     for KeyRange { mut start, end } in ranges {
@@ -275,7 +288,7 @@ pub(crate) fn cut_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange> {
 }
 
 fn section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
-    let space = Space::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("kind of keys"))?;
+    let space = Space::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("key type"))?;
     let range = KeyRange { start: reader.owned()?, end: reader.owned()? };
     let read_at_ms = reader.u64()?;
     let mut pieces = Vec::new();
@@ -288,7 +301,7 @@ fn section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
     let is_in_order = bounds.clone().is_sorted() && bounds.all(|start| range.contains(start));
     match is_in_order && !range.is_empty() {
         true => Ok(Section { space, range, read_at_ms, pieces }),
-        false => Err(DecodeError::Invalid("section")),
+        false => Err(DecodeError::Invalid("section: empty key range or misplaced chunk")),
     }
 }
 

@@ -1,25 +1,26 @@
-//! How much of a range is asked for at once.
+//! Adaptive page sizing for range scans.
 //!
-//! A store refuses an answer that would be too large as a whole, and nobody knows before how large pairs are. So a walk
-//! begins with few, follows the size of those that it has seen, and asks for fewer when it is refused.
+//! A store rejects a scan if the response would be too large, and pair sizes are not known in
+//! advance. A scan therefore starts with a small limit and adapts it to the pair sizes of the
+//! previous page. It reduces the limit after a rejection.
 
 use client::Pair;
 use types::{Bytes, KeyRange, limits};
 
-/// Bytes of a page, if pairs are like those of the one before.
+/// The target page size in bytes, assuming that pairs are as large as in the previous page.
 const BYTES: usize = 4 << 20;
 
-/// Pairs of the first page.
+/// The scan limit for the first page.
 pub(crate) const FIRST: usize = 64;
 
-/// How many pairs make a page if they are like these.
+/// Returns the scan limit that fills a page with pairs of the same average size as `pairs`.
 pub(crate) fn fitting(pairs: &[Pair]) -> usize {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
     let fitting = BYTES.saturating_mul(pairs.len().max(1)) / bytes.max(1);
     fitting.clamp(1, limits::CLIENT_SCAN_PAGE)
 }
 
-/// A walk over a range.
+/// The pagination state of a range scan.
 #[derive(Clone, Debug)]
 pub(crate) struct Pages {
     left: Option<KeyRange>,
@@ -27,17 +28,18 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// From the first key of `range` to its end.
+    /// Starts a scan at the beginning of `range`.
     pub(crate) fn new(range: KeyRange) -> Pages {
         Pages { left: (!range.is_empty()).then_some(range), limit: FIRST }
     }
 
-    /// What to ask for next: a range, and at most how many pairs of it. `None`: that was all.
+    /// Returns the range and limit for the next scan request, or `None` if the scan is complete.
     pub(crate) fn next(&self) -> Option<(KeyRange, usize)> {
         self.left.clone().map(|range| (range, self.limit))
     }
 
-    /// This is what was there.
+    /// Advances past a received page and adapts the limit. A page with fewer pairs than the limit
+    /// ends the scan.
     pub(crate) fn read(&mut self, page: &[Pair]) {
         let Some(last) = page.last().filter(|_| page.len() == self.limit) else {
             self.left = None;
@@ -50,14 +52,15 @@ impl Pages {
         self.limit = fitting(page);
     }
 
-    /// It was refused, perhaps for its size. False: it was one pair, and nothing smaller can be asked for.
+    /// Reduces the limit after a rejection that may be due to the response size. Returns false if
+    /// the limit was already 1.
     pub(crate) fn ask_for_less(&mut self) -> bool {
         let before = self.limit;
         self.limit = (before / 8).max(1);
         1 < before
     }
 
-    /// From where on nothing was read.
+    /// Returns the start key of the unread range, or `None` if the scan is complete.
     pub(crate) fn reached(&self) -> Option<&Bytes> {
         self.left.as_ref().map(|range| &range.start)
     }
@@ -86,6 +89,6 @@ mod tests {
         assert_eq!(pages.next().map(|(_, limit)| limit), Some(1));
         assert!(!pages.ask_for_less());
         pages.read(&[]);
-        assert_eq!(pages.next(), None, "fewer than were asked for are the last ones");
+        assert_eq!(pages.next(), None, "a short page should end the scan");
     }
 }

@@ -1,7 +1,7 @@
-//! Pieces: runs of pairs in order, stored once under the hash of what they hold.
+//! Chunks: sorted runs of key-value pairs, stored once under their content hash.
 //!
-//! What is hashed are the pairs, not the file: a later release may compress them otherwise, and finds them under the same
-//! name nevertheless.
+//! The hash covers the uncompressed pairs rather than the file. A later release can therefore
+//! change the compression without changing chunk ids.
 
 use std::{fmt, str::FromStr};
 
@@ -13,28 +13,28 @@ use types::{
     typed,
 };
 
-/// The version of the files that this code writes, and the newest one that it reads.
+/// The chunk format version that this build writes. It is also the newest version it can read.
 const VERSION: u8 = 1;
 
-/// Bytes of a pair beside its key and value: two lengths, and the end.
+/// The encoding overhead per pair in bytes: key length, value length and expiry time.
 const FRAME: u64 = 4 + 4 + 8;
 
-/// The most that LZ4 makes of a byte.
+/// The maximum ratio of decompressed to compressed size in LZ4.
 const EXPANSION_MAX: u64 = 255;
 
-/// How the contents are stored.
+/// The compression of a chunk's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Packing {
     Plain = 0,
     Lz4 = 1,
 }
 
-/// The SHA-256 of a piece's contents, which is its name.
+/// The SHA-256 hash of a chunk's contents. Its hex form is the chunk's file name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PieceId(pub [u8; 32]);
 
 impl PieceId {
-    /// The name of what has these contents.
+    /// Computes the id of a chunk from its uncompressed contents.
     pub fn of(contents: &[u8]) -> PieceId {
         PieceId(Sha256::digest(contents).into())
     }
@@ -58,37 +58,38 @@ impl FromStr for PieceId {
     fn from_str(text: &str) -> Result<PieceId, ()> {
         let bytes = typed::bytes::from_hex(text).ok_or(())?;
         let id = PieceId(bytes.try_into().map_err(|_| ())?);
-        // One name for one piece: no capitals.
+        // Reject upper-case hex, so that each chunk has exactly one file name.
         if id.to_string() == text { Ok(id) } else { Err(()) }
     }
 }
 
-/// A piece as a manifest names it.
+/// A manifest entry that refers to a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Its name.
+    /// The content hash that names the chunk's file.
     pub id: PieceId,
-    /// Its keys are not smaller than this one; they end where the next piece, or the section, does.
+    /// The inclusive lower bound of the chunk's keys. The range ends at the start of the next
+    /// chunk, or at the end of the section.
     pub start: Bytes,
-    /// How many pairs it has.
+    /// The number of pairs in the chunk.
     pub pairs: u64,
-    /// Bytes of its contents.
+    /// The uncompressed size in bytes.
     pub bytes: u64,
 }
 
-/// How many bytes a pair takes in the contents of a piece.
+/// Returns the uncompressed size of a pair in a chunk.
 pub(crate) fn encoded_len(pair: &LastingPair) -> u64 {
     FRAME + pair.key.len() as u64 + pair.value.len() as u64
 }
 
-/// Appends a pair to the contents of a piece.
+/// Appends a pair to the contents of a chunk.
 pub(crate) fn put_pair(contents: &mut Vec<u8>, pair: &LastingPair) {
     let mut writer = Writer::new();
     writer.bytes(&pair.key).bytes(&pair.value).u64(pair.expire_at_ms.unwrap_or(0));
     contents.append(&mut writer.finish());
 }
 
-/// The file of a piece with these contents.
+/// Encodes a chunk file. The contents are compressed only if that makes them smaller.
 pub(crate) fn encode(contents: &[u8]) -> Vec<u8> {
     let packed = lz4_flex::block::compress(contents);
     let (packing, body) = match packed.len() < contents.len() {
@@ -103,14 +104,15 @@ pub(crate) fn encode(contents: &[u8]) -> Vec<u8> {
 }
 
 impl Piece {
-    /// The pairs that its file has.
+    /// Decodes the chunk's file and verifies it against this manifest entry.
     ///
     /// # Errors
-    /// They are not those that were written, or in a form of a later release.
+    /// Returns an error if the file is corrupt, does not match the entry, or was written by a newer
+    /// version.
     pub fn decode(&self, file: &[u8]) -> Result<Vec<LastingPair>, DecodeError> {
         let contents = self.contents(file)?;
         if PieceId::of(&contents) != self.id {
-            return Err(DecodeError::Invalid("piece: its hash is another one than its name"));
+            return Err(DecodeError::Invalid("chunk: content hash does not match the file name"));
         }
         let contents = Bytes::from(contents);
         let mut reader = Reader::new(&contents);
@@ -123,13 +125,13 @@ impl Piece {
                 None => self.start <= key,
             };
             if !is_next {
-                return Err(DecodeError::Invalid("piece: its keys are not in order"));
+                return Err(DecodeError::Invalid("chunk: keys are out of order"));
             }
             pairs.push(LastingPair { key, value, expire_at_ms });
         }
         match pairs.len() as u64 == self.pairs {
             true => Ok(pairs),
-            false => Err(DecodeError::Invalid("piece: it has another number of pairs")),
+            false => Err(DecodeError::Invalid("chunk: pair count does not match the manifest")),
         }
     }
 
@@ -139,25 +141,26 @@ impl Piece {
             return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
         }
         if read != file.len() {
-            return Err(DecodeError::Invalid("end of a piece"));
+            return Err(DecodeError::Invalid("chunk: trailing bytes"));
         }
         let (&packing, body) = payload.split_first().ok_or(DecodeError::Truncated)?;
-        let (packed, wrong) = (body.len() as u64, DecodeError::Invalid("length of a piece"));
+        let (packed, wrong) = (body.len() as u64, DecodeError::Invalid("chunk length"));
         match packing {
             0 if packed == self.bytes => Ok(body.to_vec()),
-            // Looked at first: memory for it is taken before it is unpacked.
+            // Check the claimed size first, because decompression allocates that much memory up
+            // front.
             1 if self.bytes <= packed.saturating_mul(EXPANSION_MAX) => {
                 let len = usize::try_from(self.bytes).map_err(|_| wrong)?;
                 let contents = lz4_flex::block::decompress(body, len);
                 contents.ok().filter(|contents| contents.len() == len).ok_or(wrong)
             }
             0 | 1 => Err(wrong),
-            _ => Err(DecodeError::NewerKind("packing of a piece")),
+            _ => Err(DecodeError::NewerKind("chunk compression")),
         }
     }
 }
 
-/// The next byte string, without a copy.
+/// Reads the next length-prefixed byte string without copying it.
 fn slice(contents: &Bytes, reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     reader.bytes().map(|bytes| contents.slice_ref(bytes))
 }

@@ -1,4 +1,4 @@
-//! Decides which backups and pieces a prune removes.
+//! The retention policy, which selects the backups and chunks that a prune removes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,12 @@ use types::ClusterId;
 
 use crate::{Manifest, PieceId};
 
-/// The backups taken before `oldest_ms` (Unix time), except the newest backup of each cluster.
+/// Returns the backups taken before `oldest_ms` (Unix time), except the newest backup of each
+/// cluster.
 ///
-/// Retention is per cluster, so that the backups of a rebuilt, empty cluster cannot displace the last backup of the lost one.
-/// The clusters in `forgotten` lose their newest backup too, unless it is the newest of all.
+/// Retention is per cluster, so that the backups of a rebuilt, empty cluster cannot displace the
+/// last backup of the lost one. The clusters in `forgotten` lose their newest backup too, unless it
+/// is the newest in the repository.
 pub(crate) fn expired<'a>(
     backups: &'a [Manifest],
     oldest_ms: u64,
@@ -29,7 +31,7 @@ pub(crate) fn expired<'a>(
     backups.iter().filter(is_expired).collect()
 }
 
-/// The `pieces` that none of the `kept` manifests refers to.
+/// Returns the `chunks` that no manifest in `kept` references.
 pub(crate) fn unreferenced<'a>(
     mut pieces: BTreeSet<PieceId>,
     kept: impl IntoIterator<Item = &'a Manifest>,

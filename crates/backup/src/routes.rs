@@ -1,7 +1,8 @@
-//! Decides which keys of a backup go where in a cluster.
+//! Maps the key ranges of a backup to their destinations in a cluster.
 //!
-//! Keyspaces are matched by name, because clients know them by name. A keyspace that the cluster lacks is created, with its
-//! old id if that id is free. A restore never touches a keyspace that the backup does not name.
+//! Keyspaces are matched by name, because clients address them by name. A keyspace that the cluster
+//! lacks is created, with its original id if that id is free. A restore never touches a keyspace
+//! that is not listed in the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ use crate::{Error, KeyForm, Manifest, Result, Target, manifest::subtract};
 
 const KINDS: [KeyMode; 2] = [KeyMode::Txn, KeyMode::Raw];
 
-/// A range of a backup, and how its keys are renamed.
+/// A key range of a backup, with the rewrite rule for its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) kind: KeyMode,
@@ -29,18 +30,18 @@ pub(crate) struct Route {
 pub(crate) struct Blocked {
     pub(crate) kind: KeyMode,
     pub(crate) source: KeyRange,
-    /// Completes the sentence "cannot restore KEY: ".
+    /// The explanation that follows "cannot restore KEY: " in the error message.
     pub(crate) reason: String,
 }
 
-/// The plan of a restore. Keys in a v2 cluster are full keys.
+/// A restore plan. For a v2 cluster, destination keys include their keyspace prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Routes {
     pub(crate) routes: Vec<Route>,
     pub(crate) blocked: Vec<Blocked>,
     /// The keyspaces to create.
     pub(crate) create: Vec<Keyspace>,
-    /// The cluster's keyspaces that a restore of everything skips.
+    /// The cluster's keyspaces that a full restore skips because they are not in the backup.
     pub(crate) skipped: Vec<String>,
 }
 
@@ -84,7 +85,7 @@ fn one_keyspace(
     let is_migration = manifest.head.api != ApiMode::V2 && cluster.is_some();
     if source.is_none() && name != DEFAULT_NAME && !is_migration {
         let backup = manifest.head.name();
-        return Err(Error::NotFound(format!("backup {backup} does not hold keyspace {name}")));
+        return Err(Error::NotFound(format!("backup {backup} does not contain keyspace {name}")));
     }
     let mut plan = Routes::default();
     let destination = match (cluster, source) {
@@ -104,7 +105,7 @@ fn one_keyspace(
 
 fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     let (mut plan, mut ids) = (Routes::default(), Ids::new(manifest, cluster));
-    // Every key outside these ids keeps its prefix.
+    // The keyspace ids that are remapped or skipped. Keys under all other ids keep their prefix.
     let mut exceptions = BTreeSet::new();
     let mut destinations: BTreeMap<u32, &str> =
         cluster.iter().map(|keyspace| (keyspace.id, keyspace.name.as_str())).collect();
@@ -140,7 +141,8 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     Ok(plan)
 }
 
-/// The route of `target` from one keyspace to another. `None` stands for keys without a prefix.
+/// Builds the route for `target` from one keyspace id to another. `None` means that keys have no
+/// keyspace prefix.
 fn route(kind: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> Route {
     let prefixed = |keyspace: Option<u32>, key: &Bytes| match keyspace {
         Some(id) => KeyLayout::in_keyspace(kind, id).request_key(key.clone()),
@@ -154,7 +156,7 @@ fn route(kind: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> 
 struct Ids<'a> {
     by_name: BTreeMap<&'a str, u32>,
     in_cluster: BTreeSet<u32>,
-    /// The ids of both the backup and the cluster, and those assigned so far.
+    /// The ids in use in the backup or the cluster, plus those assigned so far.
     used: BTreeSet<u32>,
 }
 
@@ -167,7 +169,8 @@ impl<'a> Ids<'a> {
         }
     }
 
-    /// The id of `source` in the cluster. Adds the keyspace to the plan if the cluster lacks it.
+    /// Returns the id of the keyspace `source` in the cluster. Adds the keyspace to the plan if the
+    /// cluster lacks it.
     fn of(&mut self, source: &Keyspace, plan: &mut Routes) -> Result<u32> {
         if let Some(&id) = self.by_name.get(&*source.name) {
             return Ok(id);
@@ -203,7 +206,8 @@ mod tests {
         Manifest { keyspaces, ..manifest }
     }
 
-    /// Where a transactional key goes: `Ok(None)` if it is not selected, and `Err` if it is blocked.
+    /// Returns the destination of a transactional key, `Ok(None)` if the key is not selected, or
+    /// `Err` if it is blocked.
     fn destination(plan: &Routes, key: &'static [u8]) -> Result<Option<Bytes>, ()> {
         let holds = |kind, source: &KeyRange| kind == KeyMode::Txn && source.contains(key);
         if plan.blocked.iter().any(|blocked| holds(blocked.kind, &blocked.source)) {

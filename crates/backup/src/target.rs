@@ -1,7 +1,8 @@
-//! Where restored pairs go, and what has to change there.
+//! Key rewriting for a restore, and the diff between a backup and the cluster.
 //!
-//! A restore remembers nothing: what it has done is seen in the cluster. So it can be killed at any moment and begun again,
-//! and one that changes nothing says that the cluster has what the backup has.
+//! A restore keeps no checkpoint. It derives the remaining work by comparing the cluster with the
+//! backup, so it can be killed and rerun at any point. A restore that changes nothing confirms that
+//! the cluster matches the backup.
 
 use std::cmp::Ordering;
 
@@ -10,27 +11,28 @@ use types::{Bytes, KeyRange, key::prefix_end};
 
 use crate::{Manifest, Piece, Space};
 
-/// Which keys are restored, and how they are called then.
+/// A rewrite rule that selects keys by prefix and replaces that prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
-    /// Only those that begin with this.
+    /// The prefix of the keys to restore.
     pub from: Bytes,
-    /// What they begin with instead.
+    /// The prefix that replaces `from` in the cluster.
     pub to: Bytes,
 }
 
 impl Target {
-    /// Everything, where it was.
+    /// Returns the rule that restores all keys unchanged.
     pub fn all() -> Target {
         Target::default()
     }
 
-    /// The keys of the backup that are wanted.
+    /// Returns the range of backup keys that the rule selects.
     pub fn source(&self) -> KeyRange {
         KeyRange { start: self.from.clone(), end: prefix_end(&self.from).into() }
     }
 
-    /// How a wanted key is called in the cluster; `None`: it is not wanted.
+    /// Rewrites a backup key to its key in the cluster. Returns `None` if the rule does not select
+    /// the key.
     pub fn key(&self, key: &Bytes) -> Option<Bytes> {
         match self.from == self.to {
             true => key.starts_with(&self.from).then(|| key.clone()),
@@ -38,7 +40,8 @@ impl Target {
         }
     }
 
-    /// Where the keys of a range that is [`source`](Target::source) or a part of it are in the cluster.
+    /// Rewrites a backup range to its range in the cluster. `range` must be within
+    /// [`source`](Target::source).
     pub fn range(&self, range: &KeyRange) -> KeyRange {
         let bound = |bound: &Bytes| self.key(bound).filter(|_| !bound.is_empty());
         KeyRange {
@@ -48,18 +51,18 @@ impl Target {
     }
 }
 
-/// A range of keys, and the piece that says what it had.
+/// A unit of restore work: a key range and the chunk that holds its pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Which keys.
+    /// The transactional data or raw column family that the range belongs to.
     pub(crate) space: Space,
-    /// From where to where, in the backup.
+    /// The key range in the backup, before rewriting.
     pub(crate) range: KeyRange,
-    /// `None`: it had nothing.
+    /// The chunk for the range, or `None` if the range was empty.
     pub(crate) piece: Option<Piece>,
 }
 
-/// One step for each piece and each empty section, sorted by space and key.
+/// Returns one step for each chunk and each empty section, sorted by space and key.
 pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     let mut steps = Vec::new();
     for section in &manifest.sections {
@@ -82,7 +85,7 @@ pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     steps
 }
 
-/// The sorted `steps` of one space, narrowed to `range`.
+/// Returns the steps of `space` that overlap `range`, clipped to `range`. `steps` must be sorted.
 pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step> {
     let ends_before = |step: &Step| !step.range.end.is_empty() && step.range.end <= range.start;
     let first = steps
@@ -93,19 +96,22 @@ pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step
     narrowed.take_while(|step| step.space == space && !step.range.is_empty()).collect()
 }
 
-/// What has to change so that a range has what it should.
+/// The writes that make a range in the cluster match the backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
-    /// Pairs that are missing, or have another value, or end.
+    /// Pairs that are missing, have a different value, or have an expiry time.
     pub(crate) puts: Vec<LastingPair>,
-    /// Keys that should not exist.
+    /// Keys that must be deleted from the cluster.
     pub(crate) deletes: Vec<Bytes>,
-    /// The first key that exists and should not, or has another value.
+    /// The first key in the cluster that is not in the backup or has a different value.
     pub(crate) foreign: Option<Bytes>,
 }
 
-/// Compares what a range should have with what is `there`, both in the order of keys. Pairs that have ended by `now_ms` are
-/// neither written nor minded: stores count in whole seconds.
+/// Diffs the pairs `expected` from the backup against the pairs `existing` in the cluster. Both
+/// must be sorted by key.
+///
+/// A pair that has expired by `now_ms` is not written. It is not a conflict if the cluster still
+/// has that pair, because stores round TTLs to whole seconds.
 pub(crate) fn changes(wanted: Vec<LastingPair>, there: &[Pair], now_ms: u64) -> Changes {
     let mut changes = Changes::default();
     let mut there = there.iter().peekable();
@@ -121,7 +127,8 @@ pub(crate) fn changes(wanted: Vec<LastingPair>, there: &[Pair], now_ms: u64) -> 
                 _ if found.value == pair.value => is_there = true,
                 _ => {
                     changes.foreign.get_or_insert_with(|| found.key.clone());
-                    // No put replaces the newer value of a key that has expired in the backup.
+                    // The backup's pair has expired, so no put will overwrite the newer value.
+                    // Delete it instead.
                     changes.deletes.extend(has_ended.then(|| found.key.clone()));
                 }
             }

@@ -1,4 +1,4 @@
-//! Makes a backup, or goes on with one that was cut short.
+//! Takes a new backup, or resumes an interrupted one from its checkpoints.
 
 use std::{
     collections::BTreeSet,
@@ -31,44 +31,47 @@ use crate::{
     rate::Rate,
 };
 
-/// Regions that are read at once. Each may hold a page and a piece in memory, and few are kinder to who else reads.
+/// The number of regions read concurrently. Each reader may buffer a page and a chunk. A low number
+/// also limits the impact on foreground reads.
 const READERS: usize = 4;
 
-/// Regions that the scheduler is asked for at once.
+/// The number of regions fetched from the scheduler per request.
 const REGIONS: usize = 1000;
 
-/// How a backup is made.
+/// Options for [`back_up`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupOptions {
-    /// At most so many bytes a second are read.
+    /// The read rate limit in bytes per second, or `None` for no limit.
     pub bytes_per_second: Option<u64>,
 }
 
-/// What was backed up.
+/// The summary of a completed backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupDone {
     /// The name of the backup.
     pub name: String,
-    /// Whose data, and of when.
+    /// The source cluster and backup timestamp.
     pub head: Head,
-    /// Whether an earlier run had begun it.
+    /// Whether this run resumed an interrupted backup.
     pub was_begun: bool,
-    /// What of the transactional data was read.
+    /// Whether the transactional data was read in full or incrementally.
     pub extent: Extent,
-    /// How many pairs it has.
+    /// The number of pairs in the backup.
     pub pairs: u64,
-    /// Bytes of them.
+    /// The uncompressed size of the pairs in bytes.
     pub bytes: u64,
-    /// How many pieces it has.
+    /// The number of distinct chunks in the backup.
     pub pieces: usize,
-    /// How many of them this run has written. The others were there.
+    /// The number of chunks that this run wrote. The rest were already in the repository.
     pub new_pieces: usize,
 }
 
-/// Backs up everything that the cluster has.
+/// Backs up all data in the cluster.
 ///
 /// # Errors
-/// What is done until then is kept: the same call goes on with it.
+/// Returns an error if the cluster or the backup storage fails, the repository is locked, or GC
+/// passes the backup timestamp. Completed sections are kept, and calling this again resumes the
+/// backup.
 pub async fn back_up(
     client: &Client,
     repository: &Repository,
@@ -88,7 +91,8 @@ async fn make(
     let (state, client) = &whole_cluster(client).await?;
     let kinds: &[KeyMode] = match (state.api_mode, state.key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
-        // A cluster that has nothing yet has no transactional data either.
+        // An empty cluster has no key mode yet. Treat it as transactional, which yields an empty
+        // backup.
         (ApiMode::V1, _) => &[KeyMode::Txn],
         (ApiMode::V2, _) => &[KeyMode::Txn, KeyMode::Raw],
     };
@@ -117,10 +121,12 @@ async fn make(
     };
     manifest.extend(sections);
     if manifest.head.keys == KeyForm::Full {
-        // The scheduler never forgets a keyspace, so a list taken last names all that the sections hold.
+        // The scheduler never deletes a keyspace, so a list fetched last covers every keyspace in
+        // the sections.
         manifest.keyspaces = insist(async || client.keyspaces().await).await?;
     }
-    // The safe point never goes back: what is there now was there all the time.
+    // The GC safe point only advances. If it has not passed the backup timestamp now, the snapshot
+    // was intact for the whole read.
     if kinds.contains(&KeyMode::Txn) && !hold.take(HELD_FOR_NEXT).await? {
         return Err(Error::Outdated);
     }
@@ -151,14 +157,14 @@ async fn make(
     })
 }
 
-/// A backup under way.
+/// A new or resumed backup that is not complete yet.
 struct Begun {
     manifest: Manifest,
-    /// A number above those of all notes about it.
+    /// The next unused checkpoint number.
     notes: usize,
 }
 
-/// Goes on with a backup that was cut short, if its moment can still be read; else begins one.
+/// Resumes an interrupted backup if its snapshot is still readable. Otherwise starts a new backup.
 async fn begin(
     client: &Client,
     repository: &Repository,
@@ -180,7 +186,8 @@ async fn begin(
             let last = notes.iter().filter_map(|note| number(&note.name)).max();
             let mut manifest = Manifest::new(head);
             for note in notes {
-                // A section may rely on a piece that another one was about to write when the kill came.
+                // A section may reference a shared chunk that another section's reader had not
+                // finished writing at the time of the crash.
                 let is_whole = note.manifest.pieces().all(|piece| there.contains(&piece.id));
                 match is_whole {
                     true => manifest.extend(note.manifest.sections),
@@ -202,14 +209,14 @@ async fn begin(
     Ok((Begun { manifest, notes: 1 }, hold))
 }
 
-/// One run of a backup.
+/// The state shared by the concurrent readers of one backup run.
 pub(super) struct Run<'a> {
     pub(super) client: &'a Client,
     pub(super) repository: &'a Repository,
     progress: &'a Progress,
     pub(super) head: Head,
     base: Option<Base>,
-    /// The pieces that are written, or being written by this run.
+    /// The chunks that are in the repository or are being written by this run.
     there: Mutex<BTreeSet<PieceId>>,
     rate: Option<Mutex<Rate>>,
     started: Instant,
@@ -218,11 +225,11 @@ pub(super) struct Run<'a> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no code under this lock panics")
+    mutex.lock().expect("mutex poisoned")
 }
 
 impl Run<'_> {
-    /// Reads what `begun` does not have yet.
+    /// Backs up the key ranges that the manifest does not cover yet, one task per region.
     async fn read(&self, begun: &Manifest, kinds: &[KeyMode]) -> Result<Vec<Section>> {
         let mut tasks = Vec::new();
         for &kind in kinds {
@@ -246,7 +253,7 @@ impl Run<'_> {
         Ok(read.into_iter().flatten().collect())
     }
 
-    /// Where regions begin, as keys of users, in order.
+    /// Returns the start keys of all regions as sorted user keys.
     async fn region_bounds(&self, layout: KeyLayout) -> Result<Vec<Bytes>> {
         let (mut bounds, mut rest) = (Vec::new(), KeyRange::all());
         loop {
@@ -279,7 +286,8 @@ impl Run<'_> {
         Ok(section)
     }
 
-    /// Reads all transactional pairs of a range.
+    /// Scans all transactional pairs in `range` at the backup timestamp and appends them to
+    /// `chunks`.
     pub(super) async fn read_pairs(&self, range: KeyRange, pieces: &mut Pieces) -> Result<()> {
         let source = Source::new(self.client, Space::Txn, self.head.at);
         let mut walk = Walk::new(source, range);
@@ -297,7 +305,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Reads the regions of a range, each at one moment.
+    /// Backs up the raw keys in `range` region by region. Each region is read from its own
+    /// snapshot.
     async fn read_raw(&self, mut range: KeyRange) -> Result<Vec<Section>> {
         let (mut sections, mut patience) = (Vec::new(), Patience::new());
         loop {
@@ -311,14 +320,15 @@ impl Run<'_> {
                     range.start = end;
                     patience.renew();
                 }
-                // Leaders change: then it begins again, at another moment.
+                // The leader may have changed. Retry the region from a new snapshot.
                 Err(Error::Cluster(error)) => patience.wait(error).await?,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Reads what the region of `range.start` has of `range`, at one moment: a section for each column family.
+    /// Reads the part of `range` in the region that contains `range.start`, from a single snapshot.
+    /// Returns one section per column family.
     async fn read_region(&self, range: KeyRange) -> Result<[Section; 3]> {
         let read_at_ms = RealClock::new().wall_ms();
         let mut export = self.client.export_raw(range).await?;
@@ -327,7 +337,7 @@ impl Run<'_> {
         let mut wait = Duration::ZERO;
         while let Some((cf, pairs)) = export.next().await? {
             let of_family = pieces.iter_mut().find(|(space, _)| *space == Space::Raw(cf));
-            let (_, pieces) = of_family.expect("there is one for each column family");
+            let (_, pieces) = of_family.expect("every column family should have a chunk writer");
             for pair in &pairs {
                 pieces.push(self, pair).await?;
             }
@@ -343,35 +353,36 @@ impl Run<'_> {
         }
         self.note(&sections).await?;
         sleep(wait).await;
-        Ok(sections.try_into().expect("there is one for each column family"))
+        Ok(sections.try_into().expect("every column family should have a section"))
     }
 
-    /// Notes that these sections are done, for whoever goes on with the backup.
+    /// Writes a checkpoint for completed sections, so that a resumed backup can skip them.
     async fn note(&self, sections: &[Section]) -> Result<()> {
         let part = Manifest { sections: sections.to_vec(), ..Manifest::new(self.head) };
         let number = self.notes.fetch_add(1, Ordering::Relaxed);
         self.repository.put_unfinished(&part, number).await
     }
 
-    /// Whether a piece is written, or being written.
+    /// Returns true if the chunk is in the repository or is being written.
     pub(super) fn has(&self, id: PieceId) -> bool {
         lock(&self.there).contains(&id)
     }
 
-    /// `bytes` were read. Says how long to wait before more are, if there is a rate to keep to: what is done is noted first.
+    /// Records that `bytes` were read, and returns the delay that the rate limit requires before
+    /// the next read. The caller sleeps, so that it can checkpoint completed work first.
     pub(super) fn pass(&self, bytes: u64) -> Duration {
         self.progress.moved(bytes);
         let rate = self.rate.as_ref();
         rate.map_or(Duration::ZERO, |rate| lock(rate).pass(self.started.elapsed(), bytes))
     }
 
-    /// Writes a piece, unless it is there.
+    /// Writes a chunk unless the repository already has it.
     async fn store(&self, cut: Cut) -> Result<Piece> {
         let hashed = tokio::task::spawn_blocking(move || (cut.piece(), cut)).await;
-        let (piece, cut) = hashed.expect("a hash does not panic");
+        let (piece, cut) = hashed.expect("chunk hashing panicked");
         if lock(&self.there).insert(piece.id) {
             let packed = tokio::task::spawn_blocking(move || piece::encode(&cut.contents)).await;
-            let file = packed.expect("packing does not panic");
+            let file = packed.expect("chunk compression panicked");
             self.repository.put_piece(piece.id, file).await?;
             self.new_pieces.fetch_add(1, Ordering::Relaxed);
         }
@@ -379,11 +390,11 @@ impl Run<'_> {
     }
 }
 
-/// The pieces of a section that is being read.
+/// Splits the pairs of one section into chunks and stores them.
 pub(super) struct Pieces {
     cutter: Cutter,
     stored: Vec<Piece>,
-    /// How long to wait before more is read.
+    /// The rate limit delay to apply before the next read.
     pub(super) wait: Duration,
 }
 
@@ -393,7 +404,8 @@ impl Pieces {
         Pieces { cutter, stored: Vec::new(), wait: Duration::ZERO }
     }
 
-    /// Adds a piece that is there already. What comes next is not smaller than `next`.
+    /// Flushes the buffered pairs and appends a chunk that is already stored. Subsequent keys must
+    /// be at least `next`.
     pub(super) async fn add(&mut self, run: &Run<'_>, piece: Piece, next: Bytes) -> Result<()> {
         let before = std::mem::replace(&mut self.cutter, Cutter::new(next));
         if let Some(cut) = before.finish() {

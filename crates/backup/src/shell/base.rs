@@ -1,7 +1,8 @@
-//! What a backup takes over from the one before it.
+//! Incremental backup, using the previous backup as a base.
 //!
-//! The new one is as whole as the old one and does not need it: it names the pieces in which nothing was written since,
-//! and has others made of the pairs that stayed and the new values. Only the latter are read in the cluster.
+//! The new backup is self-contained, and does not depend on the base manifest. It references the
+//! base's chunks for ranges with no writes since the base timestamp. For other ranges, it merges
+//! the base's unchanged pairs with the new values. Only the new values are read from the cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,28 +23,29 @@ use crate::{
     target::{Step, steps, within},
 };
 
-/// What of the transactional data a backup has read.
+/// Whether a backup read the transactional data in full or incrementally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// All: there was no backup before.
+    /// A full read, because there was no usable previous backup.
     All,
-    /// What was written since the backup with this name.
+    /// An incremental read of the changes since the named backup.
     Since(String),
-    /// All, since what this one needs was no longer held back from garbage collection.
+    /// A full read, because GC has passed the timestamp of the named previous backup.
     Lapsed(String),
 }
 
-/// The newest backup of the same cluster.
+/// The base of an incremental backup: the newest earlier backup of the same cluster.
 pub(super) struct Base {
     head: Head,
-    /// The backup's pieces with their key ranges.
+    /// The base's chunks with their key ranges.
     steps: Vec<Step>,
     hold: Hold,
     has_lapsed: AtomicBool,
 }
 
 impl Base {
-    /// The backup before that of `head`, if there is one.
+    /// Finds the newest complete backup that precedes `header` and is compatible with it. Corrupt
+    /// manifests are skipped.
     pub(super) async fn find(
         client: &Client,
         repository: &Repository,
@@ -67,15 +69,16 @@ impl Base {
         Ok(None)
     }
 
-    /// The next backup has this one's place.
+    /// Releases the base's service safe point, because the new backup is the next base. Returns the
+    /// type of the new backup.
     pub(super) async fn release(self) -> Extent {
         self.hold.release().await;
         let name = self.head.name();
         if self.has_lapsed.into_inner() { Extent::Lapsed(name) } else { Extent::Since(name) }
     }
 
-    /// Puts together what a range has now. False: `pieces` are worth nothing, and the range has to be read as if there were
-    /// no backup yet.
+    /// Backs up `range` incrementally. Returns false if GC has passed the base timestamp. The
+    /// caller must then discard `chunks` and read the range in full.
     pub(super) async fn take_over(
         &self,
         run: &Run<'_>,
@@ -90,7 +93,8 @@ impl Base {
                 run.read_pairs(step.range, pieces).await?;
             }
         }
-        // The safe point never goes back: if deletions since are still there, they were there all the time.
+        // The GC safe point only advances. If it has not passed the base timestamp now, no
+        // tombstones were collected during the read.
         let is_held = self.hold.take(HELD_FOR_NEXT).await?;
         if !is_held {
             self.has_lapsed.store(true, Ordering::Relaxed);
@@ -98,7 +102,8 @@ impl Base {
         Ok(is_held)
     }
 
-    /// The same for a range of which `piece` says what it had.
+    /// Backs up `range` from its base `chunk` and the writes since then. Returns false, without
+    /// adding to `chunks`, if the range must be read in full.
     async fn renew(
         &self,
         run: &Run<'_>,
@@ -122,7 +127,8 @@ impl Base {
             Err(error) => return Err(error),
         };
         stayed.retain(|pair| range.contains(&pair.key) && keys.binary_search(&pair.key).is_err());
-        // Ranges can be destroyed without a trace in versions, and regions be lost.
+        // Destroying a range or losing a region removes keys without leaving MVCC tombstones. A
+        // count mismatch detects this.
         if stayed.len() as u64 != others {
             return Ok(false);
         }
@@ -152,8 +158,10 @@ impl Base {
     }
 }
 
-/// The keys of a range that were written since, and how many others there are. `None`: so many that it is less work to
-/// read all, or a store does not know this request yet.
+/// Returns the keys in `range` that were written after `since`, and the number of unchanged keys.
+///
+/// Returns `None` if a store does not support the request, or if the scan passes `max_keys` changed
+/// keys and a full read is cheaper.
 async fn written(
     run: &Run<'_>,
     range: &KeyRange,

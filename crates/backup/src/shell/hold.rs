@@ -1,4 +1,4 @@
-//! Keeps the versions that a backup reads.
+//! The service safe point that protects a backup's snapshot from GC.
 
 use std::time::Duration;
 
@@ -8,16 +8,18 @@ use types::TimeStamp;
 
 use crate::{Error, Result};
 
-/// How long versions stay after the last word of a backup: so long it can be gone on with after a kill.
+/// The TTL of the service safe point during a backup. An interrupted backup is only resumed if its
+/// timestamp is more recent than this.
 pub(super) const HELD_FOR: Duration = Duration::from_secs(3600);
 
-/// How long versions stay after a backup for the next one, which reads only what was written since: a night may be left out.
+/// The TTL of the service safe point after a backup completes, which lets the next backup be
+/// incremental. Two days tolerate one missed nightly backup.
 pub(super) const HELD_FOR_NEXT: Duration = Duration::from_secs(2 * 24 * 3600);
 
-/// How often it is said that they are needed.
+/// How often a running backup renews its service safe point.
 const INTERVAL: Duration = Duration::from_secs(300);
 
-/// The wish of one backup that versions stay.
+/// The service safe point of one backup.
 #[derive(Debug)]
 pub(super) struct Hold {
     txns: TxnClient,
@@ -26,17 +28,20 @@ pub(super) struct Hold {
 }
 
 impl Hold {
-    /// Of the backup with this name, which reads as of `at`.
+    /// Creates a handle for the backup named `backup` with the timestamp `at`. This does not
+    /// register the safe point.
     pub(super) fn new(txns: TxnClient, backup: &str, at: TimeStamp) -> Hold {
         Hold { txns, service: format!("tinykv-backup-{backup}"), at }
     }
 
-    /// Says it, for so long. False: the versions may be gone already, and were perhaps while they were read.
+    /// Registers or renews the service safe point with the given TTL. Returns false if GC has
+    /// already passed the timestamp, in which case earlier reads may be incomplete.
     pub(super) async fn take(&self, time: Duration) -> Result<bool> {
         Ok(self.txns.hold_versions(&self.service, self.at, time).await?)
     }
 
-    /// Says it again and again. Returns when that is in vain.
+    /// Renews the service safe point periodically. Returns only if GC has passed the timestamp, or
+    /// if renewals fail for a whole TTL.
     pub(super) async fn keep(&self) -> Error {
         let mut said = Instant::now();
         loop {
@@ -44,16 +49,16 @@ impl Hold {
             match self.take(HELD_FOR).await {
                 Ok(true) => said = Instant::now(),
                 Ok(false) => return Error::Outdated,
-                // A scheduler that is away for a while is no reason to end.
+                // Tolerate a scheduler outage until the last renewal expires.
                 Err(_) if said.elapsed() < HELD_FOR => {}
                 Err(error) => return error,
             }
         }
     }
 
-    /// Nobody reads them any more.
+    /// Removes the service safe point, so that GC can advance.
     pub(super) async fn release(self) {
-        // If it fails, the wish ends with its time.
+        // If the removal fails, the safe point expires with its TTL.
         let _ = self.txns.release_versions(&self.service).await;
     }
 }

@@ -1,10 +1,12 @@
-//! Leases in an object store: the writer's lock, and the pins of readers.
+//! Leases in an object store, used for the writer's lock and for readers' pins.
 //!
-//! A lease is an object that its owner rewrites every [`RENEWAL`]. No two clocks are compared. Another process watches the
-//! object for [`LEASE`], and treats the owner as dead if the object has not changed.
+//! A lease is an object that its owner rewrites every [`RENEW_INTERVAL`]. The protocol never
+//! compares clocks across machines. Another process watches the object for [`LEASE`], and treats
+//! the owner as dead if the object has not changed.
 //!
-//! A conditional write that fails may still have been applied. The response can be lost, and then the retry is rejected because
-//! of the first attempt. After any failure the owner therefore reads the object, and recognises its own token.
+//! A conditional write that fails may still have been applied. If the response is lost, the retry
+//! conflicts with the first attempt. After any failure, the owner therefore reads the object and
+//! checks for its own token.
 
 use std::{
     sync::{Arc, Mutex},
@@ -21,33 +23,34 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// How long a lease that does not change belongs to its owner.
+/// How long a lease stays valid without a renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(120);
 
 /// How often the owner renews a lease.
 const RENEWAL: Duration = Duration::from_secs(15);
 
-/// The timeout of one request without a large body. It is short enough that an unanswered renewal leaves time for the next one.
+/// The timeout for a request without a large body. It is short enough that a renewal that times out
+/// leaves time for the next one.
 pub(super) const REQUEST: Duration = Duration::from_secs(10);
 
-/// How often a request is sent before it counts as failed.
+/// The maximum number of attempts per request.
 const ATTEMPTS: usize = 3;
 
 /// When the last successful renewal was sent. `None` if the lease is not held.
 pub(super) type Renewed = Arc<Mutex<Option<Instant>>>;
 
-/// One process's claim on one object.
+/// This process's handle on a lease object.
 #[derive(Debug)]
 pub(super) struct Lease {
     store: Arc<dyn ObjectStore>,
     path: Path,
-    /// The start of everything that this owner writes.
+    /// A random token that identifies this owner. Every write to the object starts with it.
     token: String,
-    /// The origin of the times that this owner writes.
+    /// The reference point for the elapsed times that this owner writes.
     epoch: Instant,
 }
 
-/// A version of the object that this owner wrote.
+/// A version of the lease object that this owner wrote.
 pub(super) struct Held {
     version: UpdateVersion,
     sent: Instant,
@@ -60,7 +63,7 @@ pub(super) enum Watched {
     Abandoned(UpdateVersion),
 }
 
-/// Renews a lease until it is dropped.
+/// A guard that keeps renewing a lease until it is dropped.
 pub(super) struct Renewing(AbortHandle);
 
 impl Drop for Renewing {
@@ -79,7 +82,8 @@ impl Lease {
         Lease { store, path, token, epoch: Instant::now() }
     }
 
-    /// Takes the lease, at the latest after its owner has not renewed it for [`LEASE`]. `None` if the owner is alive.
+    /// Acquires the lease, taking it over if its owner has not renewed it for [`LEASE`]. Returns
+    /// `None` if a live owner holds it.
     pub(super) async fn acquire(&self) -> Result<Option<Held>> {
         let (mut mode, mut failures) = (PutMode::Create, 0);
         loop {
@@ -106,7 +110,8 @@ impl Lease {
         }
     }
 
-    /// Finds a precondition header that the server ignores. The caller holds the lease, so both writes must be rejected.
+    /// Returns the name of a precondition header that the server ignores, if any. The caller must
+    /// hold the lease, so a correct server rejects both probe writes.
     pub(super) async fn ignored_condition(&self) -> Result<Option<&'static str>> {
         let stale = UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None };
         for (header, mode) in
@@ -123,7 +128,7 @@ impl Lease {
 
     /// Renews the lease in the background until another process takes it, and publishes each renewal in `renewed`.
     pub(super) fn keep(self, mut held: Held, renewed: Renewed) -> Renewing {
-        let publish = move |sent| *renewed.lock().expect("no code under this lock panics") = sent;
+        let publish = move |sent| *renewed.lock().expect("mutex poisoned") = sent;
         publish(Some(held.sent));
         let task = tokio::spawn(async move {
             loop {
@@ -142,7 +147,7 @@ impl Lease {
         Renewing(task.abort_handle())
     }
 
-    /// Writes the object once, within [`REQUEST`].
+    /// Makes a single attempt to write the lease object, with the timeout [`REQUEST_TIMEOUT`].
     async fn write(&self, mode: PutMode) -> Result<Held> {
         timeout(REQUEST, self.put(mode)).await.unwrap_or_else(|_| Err(timed_out(REQUEST)))
     }
@@ -155,7 +160,7 @@ impl Lease {
         Ok(Held { version, sent })
     }
 
-    /// Reads the object. `None` if it is missing or has another owner.
+    /// Reads the lease object. Returns `None` if it is missing or has another owner.
     async fn read_own(&self) -> Result<Option<Held>> {
         let read = retrying(REQUEST, || async {
             let found = self.store.get(&self.path).await?;
@@ -172,7 +177,8 @@ impl Lease {
     }
 }
 
-/// Watches another process's lease until it is released, renewed or older than [`LEASE`].
+/// Polls another process's lease until it is released, is renewed, or has been unchanged for
+/// [`LEASE`].
 pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watched> {
     let mut first = None;
     loop {
@@ -194,7 +200,8 @@ pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watche
     }
 }
 
-/// Sends an idempotent request, and repeats it if it takes longer than `limit` or fails without a verdict from the server.
+/// Sends an idempotent request. Retries if the request exceeds `limit` or fails without a definite
+/// response from the server.
 pub(super) async fn retrying<T, F>(limit: Duration, request: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,

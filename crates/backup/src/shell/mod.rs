@@ -1,5 +1,7 @@
-//! What reads and writes clusters and places. Dropping a future of this module at any point is as good as a kill: the next
-//! run goes on.
+//! The I/O side of backup and restore, which accesses the cluster and the backup storage.
+//!
+//! Dropping a future from this module at any point is equivalent to a crash. The next run resumes
+//! the work.
 
 mod backup;
 mod base;
@@ -35,14 +37,14 @@ pub use storage::{Folder, Pin, Storage};
 pub use verify::{Damage, Verified, verify};
 pub use write::write;
 
-/// The state of the cluster, and a client that addresses all of its keys.
+/// Returns the cluster state, and a client that can address all keyspaces.
 async fn whole_cluster(client: &Client) -> crate::Result<(ClusterState, Client)> {
-    // This fails until the cluster has a store. Before that, its API mode may still change.
+    // This call fails until the cluster has a store. Before that, the API mode may still change.
     client.stores().await?;
     Ok((client.cluster_state().await?, client.with_full_keys()))
 }
 
-/// How far a run is, for whoever shows it meanwhile.
+/// Progress counters for a running operation. Another task can poll them to display progress.
 #[derive(Debug, Default)]
 pub struct Progress {
     steps: AtomicU64,
@@ -51,7 +53,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Steps that are done, steps in all, and bytes that were moved.
+    /// Returns the completed steps, the total steps and the bytes transferred.
     pub fn get(&self) -> (u64, u64, u64) {
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
         (read(&self.done), read(&self.steps), read(&self.bytes))

@@ -1,8 +1,10 @@
-//! A place in an object store: a file is an object, whose key ends with its name.
+//! Backup storage in an object store. Each file is an object whose key is the prefix followed by
+//! the file name.
 //!
-//! Objects are written atomically. One process at a time may write, and it holds the lease on the object `LOCK`. A writer that
-//! cannot renew the lease starts no write after [`OWNED`], and waits at most [`WRITE`] for each. Its last write therefore ends
-//! before another process can take over. A reader pins a file with a lease of its own below `readers/`.
+//! Objects are written atomically. Only the process that holds the lease on the object `LOCK` may
+//! write. A writer starts no write later than [`WRITE_WINDOW`] after its last renewal, and waits at
+//! most [`WRITE_TIMEOUT`] for each write. Its last write therefore ends before another process can
+//! take over. A reader pins a file with its own lease under `readers/`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,24 +24,25 @@ use crate::{Error, Result};
 /// How long after a renewal the writer may start a write.
 const OWNED: Duration = Duration::from_secs(60);
 
-/// How long one attempt to write may take.
+/// The timeout for one write attempt.
 const WRITE: Duration = LEASE.saturating_sub(OWNED);
 
 const LOCK: &str = "LOCK";
 const READERS: &str = "readers";
 
-/// The objects below one prefix.
+/// Backup storage under one prefix of an object store.
 #[derive(Debug)]
 pub struct Objects {
     name: String,
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// The last renewal of `LOCK`.
+    /// The time of the last renewal of `LOCK`.
     renewed: Renewed,
 }
 
 impl Objects {
-    /// The objects of `store` below `prefix`. People know them as `name`.
+    /// Creates a storage for the objects under `prefix` in `store`. `name` identifies it in
+    /// messages.
     pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> Objects {
         Objects { name, store, prefix, renewed: Arc::default() }
     }
@@ -50,7 +53,8 @@ impl Objects {
 
     fn failed(&self, name: &str, reason: impl ToString) -> Error {
         let text = reason.to_string();
-        // What a server says is in XML, after a long story about the request; its sentence is enough.
+        // The error text ends with the server's XML response, after verbose request details. Report
+        // only the `Message` element.
         let said = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
         let reason = said.map_or(&*text, |(said, _)| said).to_owned();
         Error::Storage { name: format!("{}/{name}", self.name), reason }
@@ -62,7 +66,7 @@ impl Objects {
         F: Future<Output = object_store::Result<T>>,
     {
         let written = retrying(limit, || async {
-            let renewed = *self.renewed.lock().expect("no code under this lock panics");
+            let renewed = *self.renewed.lock().expect("mutex poisoned");
             if renewed.is_none_or(|since| OWNED <= since.elapsed()) {
                 return Ok(false);
             }
@@ -75,7 +79,7 @@ impl Objects {
         }
     }
 
-    /// The names of the leases that pin the file `name`.
+    /// Lists the leases that pin the file `name`.
     async fn pins(&self, name: &str) -> Result<Vec<String>> {
         let leases =
             self.list(READERS).await?.into_iter().map(|lease| format!("{READERS}/{lease}"));
@@ -84,7 +88,7 @@ impl Objects {
     }
 }
 
-/// The start of the names of the leases that pin the file `name`.
+/// Returns the name prefix of the leases that pin the file `name`.
 fn pin_prefix(name: &str) -> String {
     format!("{READERS}/{}.", name.replace('/', "."))
 }
@@ -117,7 +121,8 @@ impl Storage for Objects {
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
         async move {
             let path = self.path(folder);
-            // The client resumes an interrupted object, but not an interrupted listing.
+            // The client library resumes an interrupted download, but not an interrupted listing,
+            // so retry once.
             let list = || self.store.list_with_delimiter(Some(&path));
             let listed = list().or_else(|_| list()).await;
             let objects = listed.map_err(|error| self.failed(folder, error))?.objects;
@@ -156,7 +161,7 @@ impl Storage for Objects {
             let renewing = lease.keep(held, Renewed::default());
             Ok(Pin::new(async move {
                 drop(renewing);
-                // A prune removes the lease if this fails.
+                // If the delete fails, a later prune removes the abandoned lease.
                 let _ = store.delete(&path).await;
             }))
         }
@@ -195,7 +200,7 @@ impl Storage for Objects {
                 Ok(Some(header)) => Error::Unconditional { name: self.name.clone(), header },
                 Err(error) => self.failed(LOCK, error),
             };
-            // The next writer takes the lock over if this fails.
+            // If the delete fails, the next writer takes over the lock when the lease expires.
             let _ = self.store.delete(&path).await;
             Err(error)
         }
@@ -205,9 +210,9 @@ impl Storage for Objects {
     fn unlock(&self, lock: FileLock) -> BoxFuture<'_, ()> {
         drop(lock);
         async move {
-            // If it stays, it is taken over after a while.
+            // If the delete fails, the next writer takes over the lock when the lease expires.
             let _ = self.remove(LOCK).await;
-            *self.renewed.lock().expect("no code under this lock panics") = None;
+            *self.renewed.lock().expect("mutex poisoned") = None;
         }
         .boxed()
     }
@@ -221,7 +226,7 @@ mod tests {
 
     use super::*;
 
-    /// Two processes that write to the same place.
+    /// Returns two handles on the same storage, which stand in for two processes.
     fn two() -> [Objects; 2] {
         let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
         [(); 2].map(|()| {
@@ -245,7 +250,7 @@ mod tests {
         let all: Vec<String> = all.try_collect().await.unwrap();
         assert_eq!(all, ["some/prefix/LOCK", "some/prefix/backups/1", "some/prefix/pieces/2"]);
         a.unlock(lock).await;
-        assert!(a.put("pieces/3", Vec::new()).await.is_err(), "who has no right writes nothing");
+        assert!(a.put("pieces/3", Vec::new()).await.is_err(), "a write without the lock should fail");
     }
 
     #[tokio::test(start_paused = true)]
@@ -300,7 +305,7 @@ mod tests {
             last
         };
         let ((_lock, taken), last) = tokio::join!(next, last);
-        assert!(last + WRITE < taken, "the last write began at {last:?}, the next at {taken:?}");
+        assert!(last + WRITE < taken, "the last write started at {last:?}, too close to the takeover at {taken:?}");
         b.put("backups/2", Vec::new()).await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Reads pairs in order, for whoever wants them as text.
+//! Streams the pairs of a key range in order, for export.
 
 use client::{Client, LastingPair, RawExport};
 use types::{Cf, KeyRange};
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{Error, Result, Space};
 
-/// The pairs of a range, some at a time.
+/// A reader that returns the pairs of a key range in batches.
 #[derive(Debug)]
 pub struct Pairs(Kind);
 
@@ -30,10 +30,11 @@ struct Raw {
 }
 
 impl Pairs {
-    /// The pairs of `range`: transactional ones as of now, raw ones region by region.
+    /// Starts reading `range`. Transactional data is read at the current timestamp. Raw data is
+    /// read region by region.
     ///
     /// # Errors
-    /// The scheduler is unreachable.
+    /// Returns an error if a timestamp cannot be fetched from the scheduler.
     pub async fn new(client: &Client, space: Space, range: KeyRange) -> Result<Pairs> {
         Ok(Pairs(match space {
             Space::Txn => {
@@ -51,10 +52,10 @@ impl Pairs {
         }))
     }
 
-    /// The next pairs; `None`: that was all of them.
+    /// Returns the next batch of pairs, or `None` at the end of the range.
     ///
     /// # Errors
-    /// They can't be read.
+    /// Returns an error if the cluster rejects the read or retries are exhausted.
     pub async fn next(&mut self) -> Result<Option<Vec<LastingPair>>> {
         match &mut self.0 {
             Kind::Txn(walk) => Ok(walk.next().await?.map(|page| {
@@ -79,7 +80,8 @@ impl Raw {
                     return Ok(Some(pairs));
                 }
                 Ok(None) => {}
-                // What was read stays; the rest of the region is of another moment then.
+                // Resume after the last returned key. The rest of the region then comes from a
+                // newer snapshot.
                 Err(Error::Cluster(error)) => {
                     self.region = None;
                     self.patience.wait(error).await?;
@@ -90,7 +92,8 @@ impl Raw {
         Ok(None)
     }
 
-    /// Goes on reading; `None`: there was nothing of this column family in it.
+    /// Reads the next batch of the region export. Returns `None` if the batch belongs to another
+    /// column family or the region is exhausted.
     async fn part(&mut self) -> Result<Option<Vec<LastingPair>>> {
         let region = match &mut self.region {
             Some(region) => region,

@@ -1,4 +1,4 @@
-//! Tries again what may be done twice, while there is hope.
+//! Retries idempotent cluster requests with backoff, within a time budget.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::Result;
 
-/// How long one thing is tried. The client has tried it for its own time each time.
+/// How long to keep retrying one operation. Each attempt also includes the client's own retries.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The tries of one thing.
+/// The retry budget and backoff state of one operation.
 #[derive(Debug)]
 pub(super) struct Patience {
     began: Instant,
@@ -22,20 +22,20 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// None has failed yet.
+    /// Starts a full budget.
     pub(super) fn new() -> Patience {
         Patience { began: Instant::now(), backoff: Backoff::new(Rng::from_entropy().u64()) }
     }
 
-    /// It was done: the next thing has all the time again.
+    /// Resets the budget after a successful operation.
     pub(super) fn renew(&mut self) {
         self.began = Instant::now();
     }
 
-    /// It failed. Returns when it may be tried again.
+    /// Backs off after a failed attempt. The caller may retry when this returns `Ok`.
     ///
     /// # Errors
-    /// It will not succeed, or was tried for long enough.
+    /// Returns `error` if it is not retryable or the budget is exhausted.
     pub(super) async fn wait(&mut self, error: client::Error) -> Result<()> {
         let is_hopeless = matches!(error.kind(), Kind::Refused | Kind::Bug);
         if is_hopeless || PATIENCE <= self.began.elapsed() {
@@ -46,10 +46,10 @@ impl Patience {
     }
 }
 
-/// Does something until it is done.
+/// Retries `attempt` until it succeeds.
 ///
 /// # Errors
-/// As [`Patience::wait`].
+/// Returns the last error if it is not retryable or the [`RetryBudget`] is exhausted.
 pub(super) async fn insist<T>(attempt: impl AsyncFn() -> client::Result<T>) -> Result<T> {
     let mut patience = Patience::new();
     loop {

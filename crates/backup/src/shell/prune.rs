@@ -1,4 +1,4 @@
-//! Removes old backups.
+//! Removes expired backups and the chunks that no backup references.
 
 use std::time::Duration;
 
@@ -11,26 +11,27 @@ use crate::{
     retention::{expired, unreferenced},
 };
 
-/// What was removed.
+/// The summary of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// Backups, by name.
+    /// The names of the removed backups.
     pub backups: Vec<String>,
-    /// How many pieces.
+    /// The number of removed chunks.
     pub pieces: usize,
-    /// How many backups are left.
+    /// The number of remaining backups.
     pub left: usize,
     /// The expired backups that were kept because a restore or verify is reading them.
     pub in_use: Vec<String>,
-    /// The clusters that still have a backup, starting with the one that has the newest.
+    /// The clusters that still have a backup, ordered by their latest backup, newest first.
     pub clusters: Vec<ClusterId>,
 }
 
-/// Removes the backups older than `keep`, and the pieces that only they need. The newest backup of each cluster stays,
-/// unless the cluster is in `forgotten`.
+/// Removes the backups older than `keep`, and the chunks that only they reference. The newest
+/// backup of each cluster is retained, unless the cluster is in `forgotten`.
 ///
 /// # Errors
-/// A backup can't be read: then nobody knows which pieces it needs, and nothing is removed.
+/// Returns an error if the repository is locked or the storage fails. If a manifest is unreadable,
+/// its chunks are unknown, so nothing is removed.
 pub async fn prune(
     repository: &Repository,
     keep: Duration,
@@ -61,7 +62,8 @@ async fn remove(
     for name in &left_behind {
         repository.remove_unfinished(name).await?;
     }
-    // First the backups, then their pieces: a kill in between leaves no backup without its pieces.
+    // Remove manifests before chunks, so that a crash in between cannot leave a backup with missing
+    // chunks.
     let mut pruned = Pruned::default();
     for backup in expired(&backups, oldest_ms, forgotten) {
         let name = backup.head.name();
@@ -71,7 +73,7 @@ async fn remove(
             pruned.in_use.push(name);
         }
     }
-    // The names are sorted, as the backups are.
+    // The removed names are sorted, because `backups` is.
     backups.retain(|backup| pruned.backups.binary_search(&backup.head.name()).is_err());
     for id in unreferenced(repository.pieces().await?, backups.iter().chain(&begun)) {
         repository.remove_piece(id).await?;

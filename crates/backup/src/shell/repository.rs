@@ -1,4 +1,4 @@
-//! The files of a place, under their names (docs/backup-format.md).
+//! The layout of manifests, chunks and checkpoints in backup storage. See docs/backup-format.md.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,10 +12,10 @@ const BACKUPS: &str = "backups";
 const PIECES: &str = "pieces";
 const UNFINISHED: &str = "unfinished";
 
-/// All folders of a place.
+/// The subdirectories of a repository.
 pub(super) const FOLDERS: [&str; 3] = [BACKUPS, PIECES, UNFINISHED];
 
-/// The backups of a place. Clones are the same.
+/// The backups in one storage location. Clones share the same storage.
 #[derive(Clone, Debug)]
 pub struct Repository {
     storage: Arc<dyn Storage>,
@@ -31,22 +31,22 @@ pub struct Candidates {
     pub unreadable: Option<(String, Error)>,
 }
 
-/// Sections of a backup that is under way, or was cut short.
+/// A checkpoint, which records completed sections of a running or interrupted backup.
 #[derive(Clone, Debug)]
 pub(super) struct Unfinished {
-    /// The file.
+    /// The checkpoint's file name.
     pub(super) name: String,
-    /// What it says.
+    /// The backup's header and the completed sections.
     pub(super) manifest: Manifest,
 }
 
 impl Repository {
-    /// The backups in `storage`.
+    /// Creates a repository on top of `storage`.
     pub fn new(storage: Arc<dyn Storage>) -> Repository {
         Repository { storage }
     }
 
-    /// Does `work` while nobody else writes to the place.
+    /// Runs `work` while holding the repository's write lock.
     pub(super) async fn alone<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let lock = self.storage.lock().await?;
         let done = work.await;
@@ -54,9 +54,10 @@ impl Repository {
         done
     }
 
-    /// Runs `work` while no prune can remove the backup `name`.
+    /// Runs `work` with the backup `name` pinned, so that a prune cannot remove it.
     ///
-    /// A reader that cannot pin the backup, such as one with read-only S3 credentials, runs unprotected.
+    /// A reader that cannot pin the backup, such as one with read-only S3 credentials, runs
+    /// unprotected.
     pub(super) async fn pinned<T>(
         &self,
         name: &str,
@@ -82,10 +83,10 @@ impl Repository {
         done
     }
 
-    /// The names of all backups, oldest first.
+    /// Returns the names of all backups, oldest first.
     ///
     /// # Errors
-    /// The place can't be read.
+    /// Returns an error if the storage cannot be listed.
     pub async fn names(&self) -> Result<Vec<String>> {
         let mut names = self.storage.list(BACKUPS).await?;
         names.retain(|name| is_backup_name(name));
@@ -93,26 +94,27 @@ impl Repository {
         Ok(names)
     }
 
-    /// The name of the newest backup, or of the newest whose name begins with `wanted`.
+    /// Returns the name of the newest backup. If `prefix` is given, only names that start with it
+    /// are considered.
     ///
     /// # Errors
-    /// [`Error::NotFound`].
+    /// Returns [`Error::NotFound`] if no backup matches.
     pub async fn find(&self, wanted: Option<&str>) -> Result<String> {
         let found =
             self.names().await?.into_iter().rfind(|name| name.starts_with(wanted.unwrap_or("")));
         found.ok_or_else(|| {
             let storage = self.storage.name();
             Error::NotFound(match wanted {
-                Some(wanted) => format!("{storage} has no backup {wanted}"),
-                None => format!("{storage} has no backup"),
+                Some(wanted) => format!("no backup matching {wanted} found in {storage}"),
+                None => format!("no backup found in {storage}"),
             })
         })
     }
 
-    /// Finds the newest backup of each cluster, among those whose name starts with `wanted`.
+    /// Finds the newest backup of each cluster, among those whose name starts with `prefix`.
     ///
     /// # Errors
-    /// No backup matches, or the storage cannot be read.
+    /// Returns an error if no backup matches or the storage cannot be read.
     pub async fn candidates(&self, wanted: Option<&str>) -> Result<Candidates> {
         self.find(wanted).await?;
         let mut found = Candidates::default();
@@ -136,20 +138,20 @@ impl Repository {
         Ok(found)
     }
 
-    /// What a backup consists of.
+    /// Reads the manifest of the backup `name`.
     ///
     /// # Errors
-    /// It is not there, or damaged.
+    /// Returns an error if the manifest is missing, corrupt, or was written by a newer version.
     pub async fn manifest(&self, name: &str) -> Result<Manifest> {
         let path = format!("{BACKUPS}/{name}");
         let file = self.storage.get(&path).await?;
-        let file = file.ok_or_else(|| Error::NotFound(format!("there is no {path}")))?;
+        let file = file.ok_or_else(|| Error::NotFound(format!("manifest {path} not found")))?;
         let manifest =
             Manifest::decode(&file).map_err(|error| Error::undecodable(path.clone(), error))?;
         if manifest.head.name() == name {
             Ok(manifest)
         } else {
-            let what = format!("it is that of {}", manifest.head.name());
+            let what = format!("the manifest belongs to backup {}", manifest.head.name());
             Err(Error::Damaged { name: path, what })
         }
     }
@@ -159,29 +161,30 @@ impl Repository {
         self.storage.put(&name, manifest.encode()).await
     }
 
-    /// Removes a manifest unless a reader has pinned it. Returns whether the manifest is gone.
+    /// Removes a manifest unless a reader has pinned it. Returns true if the manifest no longer
+    /// exists.
     pub(super) async fn remove_manifest(&self, name: &str) -> Result<bool> {
         self.storage.remove_unless_pinned(&format!("{BACKUPS}/{name}")).await
     }
 
-    /// The pieces that are there, whole or not.
+    /// Lists the ids of all stored chunks, without verifying their contents.
     pub(super) async fn pieces(&self) -> Result<BTreeSet<PieceId>> {
         let names = self.storage.list(PIECES).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// The pairs of a piece.
+    /// Reads and verifies a chunk, and returns its pairs.
     ///
     /// # Errors
-    /// It is not there, or damaged.
+    /// Returns an error if the chunk is missing, corrupt, or was written by a newer version.
     pub async fn pairs(&self, piece: &Piece) -> Result<Vec<LastingPair>> {
         let name = piece_name(piece.id);
         let Some(file) = self.storage.get(&name).await? else {
-            return Err(Error::Damaged { name, what: "it is missing".to_owned() });
+            return Err(Error::Damaged { name, what: "the file is missing".to_owned() });
         };
         let piece = piece.clone();
         let decoded = tokio::task::spawn_blocking(move || piece.decode(&file)).await;
-        let decoded = decoded.unwrap_or(Err(DecodeError::Invalid("piece")));
+        let decoded = decoded.unwrap_or(Err(DecodeError::Invalid("chunk")));
         decoded.map_err(|error| Error::undecodable(name, error))
     }
 
@@ -193,7 +196,8 @@ impl Repository {
         self.storage.remove(&piece_name(id)).await
     }
 
-    /// What is left of backups that are not finished. A damaged note only costs that its sections are read again.
+    /// Reads the checkpoints of unfinished backups, optionally for one cluster only. A corrupt
+    /// checkpoint is skipped, so its sections are backed up again.
     pub(super) async fn unfinished(&self, of: Option<ClusterId>) -> Result<Vec<Unfinished>> {
         let mut found = Vec::new();
         let is_note =
@@ -214,7 +218,7 @@ impl Repository {
         Ok(found)
     }
 
-    /// Notes what is done of a backup; no two notes of it have the same number.
+    /// Writes a checkpoint. `number` must be unique within the backup.
     pub(super) async fn put_unfinished(&self, part: &Manifest, number: usize) -> Result<()> {
         let name = format!("{UNFINISHED}/{}.{number}", part.head.name());
         self.storage.put(&name, part.encode()).await
@@ -224,7 +228,7 @@ impl Repository {
         self.storage.remove(&format!("{UNFINISHED}/{name}")).await
     }
 
-    /// Removes all notes of the backup with this name.
+    /// Removes all checkpoints of the named backup.
     pub(super) async fn remove_unfinished(&self, backup: &str) -> Result<()> {
         for name in self.storage.list(UNFINISHED).await? {
             if name.split_once('.').is_some_and(|(of, _)| of == backup) {
@@ -235,7 +239,8 @@ impl Repository {
     }
 }
 
-/// Whether `name` has the form `20260131-081500-123`. Users put other files, and other repositories, beside the manifests.
+/// Returns true if `name` has the form `20260131-081500-123`. Users may keep other files or nested
+/// repositories next to the manifests.
 fn is_backup_name(name: &str) -> bool {
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit()).then_some(part.len());
     name.split('-').map(digits).eq([Some(8), Some(6), Some(3)])

@@ -1,8 +1,8 @@
-//! Brings the data of a backup back.
+//! Restores a backup into a cluster.
 //!
-//! The first look is at everything that the cluster has where the backup goes: data of somebody else are found before
-//! anything is written. Then each range gets what it lacks. Both walk over the cluster page by page, and need no more
-//! memory for a full cluster than for an empty one.
+//! By default, a first pass scans all target ranges for conflicting keys, so that a conflict fails
+//! the restore before any write. The second pass writes the differences. Both passes scan page by
+//! page, so memory use does not depend on how much data the cluster has.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -24,21 +24,21 @@ use crate::{
     target::{Changes, Step, changes, steps, within},
 };
 
-/// Ranges that are worked on at once: their writes share syncs.
+/// The number of ranges restored concurrently. Concurrent writes share an fsync.
 const WRITERS: usize = 16;
 
-/// How a backup is restored.
+/// Options for [`restore`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// Which keys, and where to.
+    /// The rewrite rule that selects the keys and their destination prefix.
     pub target: Target,
     /// Restores only this keyspace. A prefix in `target` without a keyspace applies to `DEFAULT`.
     pub keyspace: Option<String>,
-    /// What happens to keys that differ from the backup.
+    /// How to handle existing keys that differ from the backup.
     pub on_conflict: OnConflict,
 }
 
-/// How a restore treats a key that has another value in the backup, or is not in the backup.
+/// How a restore treats an existing key that is not in the backup or has a different value in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnConflict {
@@ -51,23 +51,26 @@ pub enum OnConflict {
     Overwrite,
 }
 
-/// What was restored.
+/// The summary of a completed restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoreDone {
-    /// Pairs that were written. Those that were there already are not among them.
+    /// The number of pairs written. Pairs that already matched the backup and have no TTL are
+    /// skipped.
     pub written: u64,
-    /// Keys that were removed.
+    /// The number of keys deleted.
     pub removed: u64,
     /// The keyspaces that the restore created.
     pub created_keyspaces: Vec<String>,
-    /// The cluster's keyspaces that the restore left alone, because the backup does not name them.
+    /// The cluster's keyspaces that the restore skipped because they are not in the backup.
     pub skipped_keyspaces: Vec<String>,
 }
 
 /// Restores a backup.
 ///
 /// # Errors
-/// [`Error::Occupied`]: nothing was changed. After all others a part is restored, and the same call goes on.
+/// Returns [`Error::Conflict`] before any write if the cluster has a conflicting key and the policy
+/// is [`OnConflict::Fail`]. Other errors may leave the restore partially applied. Calling this
+/// again resumes it.
 pub async fn restore(
     client: &Client,
     repository: &Repository,
@@ -113,7 +116,7 @@ async fn restore_pinned(
     }
     let kinds = run.kinds(*state, &tasks).await?;
     tasks.retain(|(step, _)| kinds.contains(&step.space.kind()));
-    // A missing piece fails the restore before its first write.
+    // Fail before the first write if a chunk is missing.
     let there = repository.pieces().await?;
     let mut needed = tasks.iter().filter_map(|(step, _)| step.piece.as_ref());
     if let Some(missing) = needed.find(|piece| !there.contains(&piece.id)) {
@@ -136,18 +139,18 @@ async fn restore_pinned(
     })
 }
 
-/// The steps of all spaces of one kind, narrowed to `range`.
+/// Returns the transactional or raw steps that overlap `range`, clipped to `range`.
 fn select(steps: &[Step], kind: KeyMode, range: &KeyRange) -> Vec<Step> {
     let spaces: &[Space] = if kind == KeyMode::Txn { &[Space::Txn] } else { &Space::RAW };
     spaces.iter().flat_map(|&space| within(steps, space, range)).collect()
 }
 
-/// What is done to a range.
+/// A pass over the target ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pass {
-    /// Is there anything that the backup does not have?
+    /// Checks for keys that conflict with the backup.
     Look,
-    /// It gets what it lacks.
+    /// Writes the differences.
     Write,
 }
 
@@ -161,10 +164,10 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// The kinds of data that the cluster takes.
+    /// Returns the key modes that the cluster accepts.
     ///
     /// # Errors
-    /// Another kind is wanted as well.
+    /// Returns `KeyModeConflict` if `tasks` contain data in any other key mode.
     async fn kinds(&self, state: ClusterState, tasks: &[(Step, &Target)]) -> Result<Vec<KeyMode>> {
         if state.api_mode == ApiMode::V2 {
             return Ok(vec![KeyMode::Txn, KeyMode::Raw]);
@@ -179,20 +182,21 @@ impl Run<'_> {
         let held = match (state.api_mode, state.key_mode) {
             (ApiMode::V1Ttl, _) => KeyMode::Raw,
             (_, Some(held)) => held,
-            // It will be what is written first.
+            // The cluster has no key mode yet. The first write will set it.
             (_, None) => *wanted.first().unwrap_or(&KeyMode::Txn),
         };
         match wanted.iter().find(|&&of| of != held) {
             None => Ok(vec![held]),
             Some(other) => {
                 let message =
-                    format!("the backup has {other} data, and this cluster takes {held} ones");
+                    format!("cannot restore {other} data: the cluster accepts only {held} data");
                 Err(client::Error::refused(Code::KeyModeConflict, message).into())
             }
         }
     }
 
-    /// The first key that the backup holds in these steps. A piece may have no key in a narrowed step.
+    /// Returns the first backup key in `steps`. This reads the chunks, because a clipped step may
+    /// contain none of its chunk's keys.
     async fn first_key(&self, steps: impl IntoIterator<Item = &Step>) -> Result<Option<Bytes>> {
         for step in steps {
             if let Some(pair) = self.wanted(step, &Target::all()).await?.into_iter().next() {
@@ -235,7 +239,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The pairs that the range of a step should have, under the keys that they get.
+    /// Returns the backup's pairs in the step's range, with their keys rewritten by `target`.
     async fn wanted(&self, step: &Step, target: &Target) -> Result<Vec<LastingPair>> {
         let Some(piece) = &step.piece else { return Ok(Vec::new()) };
         let pairs = self.repository.pairs(piece).await?;
@@ -246,7 +250,7 @@ impl Run<'_> {
         Ok(renamed.collect())
     }
 
-    /// Applies the changes to a page that holds the pairs `there`.
+    /// Applies `changes` to a page of the cluster that currently holds the pairs `existing`.
     async fn write(&self, space: Space, changes: Changes, there: &[Pair]) -> Result<()> {
         let Changes { mut puts, deletes, .. } = changes;
         let keeps = self.options.on_conflict == OnConflict::Keep;

@@ -1,8 +1,9 @@
-//! Amazon S3, and whatever speaks its protocol.
+//! Backup storage in Amazon S3 or an S3-compatible service.
 //!
-//! Keys come from the environment, under the names that all S3 programs know. Nobody else is asked for any: object_store would ask
-//! the metadata service of a cloud's machine if it had none, so a place is only made with both, and its connections lead to the
-//! one host that was named and to no other.
+//! Credentials come only from the standard AWS environment variables. Without credentials,
+//! `object_store` would query the instance metadata service, so both the access key id and the
+//! secret key are required. The HTTP client also rejects requests to any host other than the
+//! configured endpoint.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,28 +32,29 @@ use tokio::time::timeout;
 use super::Objects;
 use crate::{Error, Result};
 
-/// What the names of such places begin with.
+/// The URL scheme of S3 storage locations.
 pub const SCHEME: &str = "s3://";
 
-/// How long a server may take to begin its answer, an upload included.
+/// The timeout for receiving the response headers, including the time to upload the request body.
 const ANSWER: Duration = Duration::from_secs(60);
 
 /// How long a response body may stall. The client then requests the rest of the object again.
 const STALL: Duration = Duration::from_secs(20);
 
-/// How long a connection may take.
+/// The timeout for establishing a TCP connection.
 const CONNECT: Duration = Duration::from_secs(5);
 
 impl Objects {
-    /// The place `s3://BUCKET/PREFIX`. `variable` looks variables of the environment up.
+    /// Creates the storage for the URL `s3://BUCKET/PREFIX`. `variable` looks up an environment
+    /// variable.
     ///
     /// # Errors
-    /// The name makes no sense, or variables are missing.
+    /// Returns an error if the URL or the endpoint is invalid, or if credentials are missing.
     pub fn s3(name: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Objects> {
         Objects::s3_over(name, variable, connect)
     }
 
-    /// Like [`Objects::s3`], but `connect` makes the HTTP client for an endpoint.
+    /// Like [`ObjectStorage::s3`], but uses `connect` to create the HTTP client for the endpoint.
     fn s3_over(
         name: &str,
         variable: impl Fn(&str) -> Option<String>,
@@ -66,7 +68,7 @@ impl Objects {
             .strip_prefix(SCHEME)
             .map(|rest| rest.split_once('/').unwrap_or((rest, "")))
             .filter(|(bucket, _)| !bucket.is_empty())
-            .ok_or_else(|| failed("places in S3 are named s3://BUCKET/PREFIX".to_owned()))?;
+            .ok_or_else(|| failed("invalid S3 URL: expected s3://BUCKET/PREFIX".to_owned()))?;
         let prefix = Path::parse(prefix).map_err(|error| failed(error.to_string()))?;
         let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
@@ -90,13 +92,13 @@ impl Objects {
     }
 }
 
-/// Makes connections to one server.
+/// Supplies `object_store` with the preconfigured HTTP client.
 #[derive(Debug)]
 struct Connector(HttpClient);
 
-/// An HTTP client for the server at the URL `endpoint`.
+/// Creates an HTTP client for the URL `endpoint`.
 fn connect(endpoint: &str) -> Result<HttpClient, String> {
-    let unusable = || format!("AWS_ENDPOINT_URL has to be a URL, not {endpoint}");
+    let unusable = || format!("invalid AWS_ENDPOINT_URL {endpoint}: expected an http or https URL");
     let uri: http::Uri = endpoint.parse().map_err(|_| unusable())?;
     let server = uri.authority().ok_or_else(unusable)?.clone();
     let mut tcp = HttpConnector::new();
@@ -133,7 +135,7 @@ impl ObjectStoreConnector for Connector {
     }
 }
 
-/// Speaks with one server.
+/// An HTTP client that only sends requests to one host and port.
 #[derive(Debug)]
 struct OneServer<C> {
     server: http::uri::Authority,
@@ -142,9 +144,9 @@ struct OneServer<C> {
 
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
-    #[error("{0} is not the server that was named")]
+    #[error("request to {0} blocked: it is not the configured S3 endpoint")]
     Elsewhere(String),
-    #[error("no answer within {} s", ANSWER.as_secs())]
+    #[error("no response within {} s", ANSWER.as_secs())]
     Silent,
     #[error("the response stalled for {} s", STALL.as_secs())]
     Stalled,
@@ -173,7 +175,7 @@ where
     }
 }
 
-/// Limits the wait for a response's head, and for each frame of its body.
+/// Applies timeouts to the response headers and to each frame of the response body.
 #[derive(Debug)]
 struct Timeouts(HttpClient);
 

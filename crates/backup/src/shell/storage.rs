@@ -1,4 +1,4 @@
-//! The storage that holds backups, and its implementation for a local directory.
+//! The backup storage interface, and its implementation for a local directory.
 
 use std::{
     fmt, io,
@@ -15,33 +15,34 @@ use types::Bytes;
 
 use crate::{Error, Result};
 
-/// What the names of half-written files end with.
+/// The file name suffix of temporary files that are still being written.
 const HALF_WRITTEN: &str = ".tmp";
 
 /// Named files in a directory or an object store. Names have the form `directory/file`.
 pub trait Storage: fmt::Debug + Send + Sync {
-    /// The location, for messages.
+    /// Returns the storage location, for use in messages.
     fn name(&self) -> String;
 
-    /// Writes a file, or replaces it. It is whole and durable when this returns, and never half there.
+    /// Atomically creates or replaces a file. The file is durable when this returns.
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<()>>;
 
-    /// Reads a file; `None` if there is none.
+    /// Reads a file. Returns `None` if it does not exist.
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>>>;
 
-    /// The files of a folder, by name. One that is missing has none.
+    /// Lists the file names in a directory. A missing directory is treated as empty.
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
 
-    /// Removes a file, if it is there.
+    /// Removes a file if it exists.
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>>;
 
-    /// The right to write here, until it is given back, or the process ends.
+    /// Acquires the exclusive write lock. The lock is held until it is released or the process
+    /// exits.
     ///
     /// # Errors
-    /// [`Error::InUse`]: somebody has it.
+    /// Returns [`Error::InUse`] if another writer holds the lock.
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>>;
 
-    /// Gives it back.
+    /// Releases the write lock.
     fn unlock(&self, lock: FileLock) -> BoxFuture<'_, ()> {
         drop(lock);
         ready(()).boxed()
@@ -51,13 +52,13 @@ pub trait Storage: fmt::Debug + Send + Sync {
     /// still exists. A pin ends when it is released, or soon after its process dies.
     fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>>;
 
-    /// Removes a file unless it is pinned. Returns whether the file is gone.
+    /// Removes a file unless it is pinned. Returns true if the file no longer exists.
     fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<bool>>;
 }
 
-/// A reader's protection of one file.
+/// A guard that protects a file from removal while a reader uses it.
 pub struct Pin {
-    /// Owns the protection, and ends it when polled.
+    /// A future that owns the underlying lock or lease, and releases it when polled.
     release: BoxFuture<'static, ()>,
 }
 
@@ -77,7 +78,7 @@ impl fmt::Debug for Pin {
     }
 }
 
-/// A folder.
+/// Backup storage in a local directory.
 #[derive(Clone, Debug)]
 pub struct Folder {
     fs: Arc<dyn Fs>,
@@ -85,17 +86,17 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// The folder `root` of this machine. It is made when something is written.
+    /// Creates a storage in the directory `root`. The directory is created on the first write.
     pub fn new(root: impl Into<PathBuf>) -> Folder {
         Folder::on(Arc::new(RealFs::new()), root)
     }
 
-    /// A folder on any file system.
+    /// Creates a storage in the directory `root` of the file system `fs`.
     pub fn on(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> Folder {
         Folder { fs, root: root.into() }
     }
 
-    /// Does something with `name` on a thread that may wait for the disk.
+    /// Runs `work` on the path of the file `name` in the blocking thread pool.
     fn run<T: Send + 'static>(
         &self,
         name: &str,
@@ -112,7 +113,7 @@ impl Folder {
     }
 }
 
-/// The names in a folder; none if it is missing.
+/// Lists the file names in a directory. A missing directory is treated as empty.
 fn names(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
     let paths = match fs.list(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -122,7 +123,7 @@ fn names(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
     Ok(paths.iter().filter_map(name).collect())
 }
 
-/// Makes a folder and those above it that are missing, durably.
+/// Durably creates a directory and its missing parents.
 fn make_folder(fs: &dyn Fs, folder: &Path) -> io::Result<()> {
     if fs.exists(folder)? {
         return Ok(());
@@ -182,7 +183,8 @@ impl Storage for Folder {
         let locked = self.run("LOCK", |fs, path| {
             make_folder(fs, path.parent().unwrap_or(path))?;
             let lock = fs.lock(path)?;
-            // What a killed process has left half written is its, and nobody writes now.
+            // Remove temporary files left by a crashed writer. The lock guarantees that no write is
+            // in progress.
             for folder in super::repository::FOLDERS.iter().filter(|_| lock.is_some()) {
                 let folder = path.with_file_name(folder);
                 fs.make_private(&folder);

@@ -1,4 +1,4 @@
-//! What is in a folder: in the formats of all releases, and after a power cut.
+//! Tests for format compatibility and crash safety of a repository in a local directory.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ fn cut(value: &'static str) -> Cut {
     cutter.finish().unwrap()
 }
 
-/// Writes two backups, which share a piece, in the order in which backups are written.
+/// Writes two backups that share a chunk, in the same write order as a real backup.
 async fn write(repository: &Repository) -> Result<()> {
     repository.alone(write_alone(repository)).await
 }
@@ -36,7 +36,8 @@ async fn write_alone(repository: &Repository) -> Result<()> {
             let mut cut = cut(value);
             cut.start = range.start.clone();
             if number == 1 {
-                // The second range has nothing; its piece is there for the first one of the next backup.
+                // The second range is empty. Store its chunk anyway, so that the next backup reuses
+                // it for its first range.
                 manifest.extend([Section {
                     space: Space::Txn,
                     range,
@@ -65,7 +66,7 @@ async fn write_alone(repository: &Repository) -> Result<()> {
     Ok(())
 }
 
-/// The files of a golden text: a name and its bytes a line.
+/// Parses the golden repository. Each line has a file name and the file's contents in hex.
 fn golden() -> Vec<(&'static str, Vec<u8>)> {
     let text = include_str!("../../tests/golden/format-1.txt");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -112,7 +113,8 @@ async fn backups_of_format_1_are_read_and_written() {
     let expected = [pair("x", &"z".repeat(100), None), pair("a", "1", None), pair("b\0", "", ends)];
     assert_eq!(pairs, expected);
 
-    // What is written today: nothing but the packing may differ.
+    // The current encoder must produce the same manifest and chunk id. Only the compression may
+    // differ.
     assert_eq!(manifest.encode(), golden()[0].1);
     let mut cutter = Cutter::new("".into());
     pairs[1..].iter().for_each(|pair| assert_eq!(cutter.push(pair), None));
@@ -162,12 +164,12 @@ async fn every_backup_that_a_power_cut_leaves_is_whole() {
             assert_eq!(verified.damaged, [], "after {operations} operations");
             assert!(!is_done || names.len() == 2);
             left[names.len()] += 1;
-            // Whoever comes next finds nothing in the way.
+            // The next writer must succeed without manual cleanup.
             write(&repository).await.unwrap();
         }
         if is_done {
             break;
         }
     }
-    assert!(left.iter().all(|&times| 0 < times), "{left:?}");
+    assert!(left.iter().all(|&times| 0 < times), "each backup count from 0 to 2 should occur after some crash: {left:?}");
 }

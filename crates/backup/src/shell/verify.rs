@@ -1,4 +1,4 @@
-//! Reads backups as a restore would, and says which are whole.
+//! Verifies backups by reading and validating every file that a restore would need.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +7,38 @@ use futures_util::{StreamExt as _, stream};
 use super::{Progress, Repository};
 use crate::{Error, Piece, PieceId, Result};
 
-/// Pieces that are read at once.
+/// The number of chunks read concurrently.
 const READERS: usize = 4;
 
-/// A file that is not what it should be.
+/// A corrupt or missing backup file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// What is wrong, and with which file.
+    /// The error, which names the file and describes the corruption.
     pub what: Error,
-    /// The piece that it is; `None`: it is what says which pieces its backup has.
+    /// The id of the corrupt chunk, or `None` if the manifest is corrupt.
     pub piece: Option<PieceId>,
-    /// The backups that can't be restored whole because of it.
+    /// The backups that cannot be fully restored because of this file.
     pub backups: Vec<String>,
 }
 
-/// What was read.
+/// The summary of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// How many backups.
+    /// The number of backups checked.
     pub backups: usize,
-    /// How many pieces; those that several backups have were read once.
+    /// The number of distinct chunks checked. A shared chunk is read only once.
     pub pieces: usize,
-    /// Bytes of pairs in them.
+    /// The uncompressed size of the checked chunks in bytes.
     pub bytes: u64,
-    /// What is not as it should be.
+    /// The corrupt or missing files.
     pub damaged: Vec<Damage>,
 }
 
-/// Reads everything that the `backups` consist of.
+/// Reads and validates the manifests and chunks of `backups`.
 ///
 /// # Errors
-/// The place can't be read, or has something of a later release. Damage is no error here, but what was looked for.
+/// Returns an error if the storage cannot be read or a file was written by a newer version.
+/// Corruption is reported in the summary, not as an error.
 pub async fn verify(
     repository: &Repository,
     backups: &[String],
@@ -61,12 +62,12 @@ struct Run<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
     verified: Verified,
-    /// The pieces read so far. A corrupt piece has its index in `verified.damaged`.
+    /// The chunks read so far. A corrupt chunk maps to its index in `verified.corrupt`.
     read: BTreeMap<PieceId, Option<usize>>,
 }
 
 impl Run<'_> {
-    /// Checks a manifest, and those of its pieces that no earlier backup shares.
+    /// Verifies a backup's manifest, and its chunks that have not been verified yet.
     async fn backup(&mut self, name: &str) -> Result<()> {
         let Run { repository, progress, verified, read } = self;
         let damage = |what, piece| Damage { what, piece, backups: vec![name.to_owned()] };
@@ -101,7 +102,8 @@ impl Run<'_> {
             let index = match error {
                 None => None,
                 Some(what @ Error::Damaged { .. }) => {
-                    // Without a pin, the piece may be missing because its backup was just pruned.
+                    // Without a pin, the chunk may be missing because its backup was just pruned.
+                    // Check that the manifest still exists.
                     repository.manifest(name).await?;
                     verified.damaged.push(damage(what, Some(piece.id)));
                     Some(verified.damaged.len() - 1)
@@ -116,11 +118,14 @@ impl Run<'_> {
 }
 
 impl Verified {
-    /// Removes damaged files, and returns how many there were. The next backup writes pieces anew if the cluster still has their
-    /// data: it looks for names, and does not read what is there. A backup of which nobody can say any more what it had is gone.
+    /// Removes the corrupt files and returns their number.
+    ///
+    /// A backup deduplicates chunks by file name without reading them, so a corrupt chunk must be
+    /// removed before it can be repaired. The next backup then rewrites the chunk if the cluster
+    /// still has the same data. A backup with a corrupt manifest is lost.
     ///
     /// # Errors
-    /// The place can't be written to, or somebody else does.
+    /// Returns an error if the storage cannot be written or another writer holds the lock.
     pub async fn remove_damaged(&self, repository: &Repository) -> Result<usize> {
         let removed = repository.alone(async {
             for Damage { piece, backups, .. } in &self.damaged {

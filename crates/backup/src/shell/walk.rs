@@ -1,4 +1,4 @@
-//! Reads a range of a cluster page by page.
+//! Scans a key range of a cluster page by page, with retries.
 
 use client::{Client, Error, Pair, RawClient, Snapshot};
 use types::{Bytes, Code, KeyRange, TimeStamp};
@@ -6,17 +6,17 @@ use types::{Bytes, Code, KeyRange, TimeStamp};
 use super::patience::Patience;
 use crate::{Result, Space, pages::Pages};
 
-/// What is read.
+/// The data that a scan reads.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
-    /// Transactional keys as of a moment.
+    /// Transactional keys in a snapshot.
     Txn(Snapshot),
-    /// Raw keys as they are.
+    /// The latest values of raw keys.
     Raw(RawClient),
 }
 
 impl Source {
-    /// The keys of `space`, transactional ones as of `at`.
+    /// Creates a source for `space`. Transactional keys are read at the timestamp `at`.
     pub(super) fn new(client: &Client, space: Space, at: TimeStamp) -> Source {
         match space {
             Space::Txn => Source::Txn(client.txn().snapshot(at)),
@@ -25,7 +25,7 @@ impl Source {
     }
 }
 
-/// A walk over a range.
+/// A paginated scan over a key range.
 #[derive(Debug)]
 pub(super) struct Walk {
     source: Source,
@@ -34,11 +34,11 @@ pub(super) struct Walk {
     patience: Patience,
 }
 
-/// Pairs, and the range that has no others.
+/// All pairs from the end of the previous page up to `end`.
 #[derive(Debug)]
 pub(super) struct Page {
     pub(super) pairs: Vec<Pair>,
-    /// The page's range ends here; empty: it has no end.
+    /// The exclusive end key of the page. An empty key means unbounded.
     pub(super) end: Bytes,
 }
 
@@ -48,12 +48,12 @@ impl Walk {
         Walk { source, end, pages: Pages::new(range), patience }
     }
 
-    /// Whether the range is read to its end.
+    /// Returns true if the whole range has been read.
     pub(super) fn is_over(&self) -> bool {
         self.pages.next().is_none()
     }
 
-    /// The next pairs; `None`: the range is read to its end. The last page may be empty.
+    /// Returns the next page, or `None` at the end of the range. The last page may be empty.
     pub(super) async fn next(&mut self) -> Result<Option<Page>> {
         while let Some((range, limit)) = self.pages.next() {
             let read = match &self.source {
@@ -75,7 +75,8 @@ impl Walk {
     }
 }
 
-/// Whether a store may have refused a page for its size: it says no more than that the request is none.
+/// Returns true if the store may have rejected the scan because the response was too large. Stores
+/// report this only as an invalid request.
 fn is_too_large(error: &Error) -> bool {
     error.code() == Code::InvalidRequest
 }

@@ -10,16 +10,18 @@ use types::{Bytes, Code, key::display};
 use super::patience::insist;
 use crate::{Result, Space};
 
-/// Concurrent compare-and-swap requests of one [`write_missing`]. Concurrent writes share an fsync.
+/// The number of concurrent compare-and-swap requests in [`write_missing`]. Concurrent writes share
+/// an fsync.
 const SWAPS: usize = 32;
 
 /// A key with its new value, or with `None` to delete it.
 type Mutation = (Bytes, Option<Bytes>);
 
-/// Sets the keys of `puts` and deletes those of `deletes`, in batches.
+/// Writes `puts` and deletes the keys in `deletes`, in batches.
 ///
 /// # Errors
-/// Some batches may have been written. Nothing is written if a transactional pair has an expiry time.
+/// Returns an error if a batch fails, in which case earlier batches remain written. Returns
+/// `TtlNotEnabled` before any write if a transactional pair has an expiry time.
 pub async fn write(
     client: &Client,
     space: Space,
@@ -46,7 +48,8 @@ pub async fn write(
     Ok(())
 }
 
-/// Sets only the keys that do not exist, and returns their number. It never overwrites a concurrent write.
+/// Writes only the keys that do not exist, and returns the number written. This never overwrites a
+/// concurrent write.
 pub(super) async fn write_missing(
     client: &Client,
     space: Space,
@@ -74,7 +77,8 @@ pub(super) async fn write_missing(
     Ok(written)
 }
 
-/// The time that a pair has left. Stores count in whole seconds, and a TTL of 0 would mean no expiry.
+/// Returns the remaining TTL of a pair. It is rounded up to at least one second, because stores use
+/// whole seconds and a TTL of 0 means no expiry.
 fn ttl(pair: &LastingPair) -> Option<Duration> {
     let left_ms = pair.expire_at_ms?.saturating_sub(RealClock::new().wall_ms());
     Some(Duration::from_secs(left_ms.div_ceil(1000).max(1)))

@@ -1,4 +1,4 @@
-//! The S3 client against an in-process server that injects faults. Time is simulated.
+//! Tests the S3 client against an in-process server that injects faults. Time is simulated.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -45,18 +45,18 @@ async fn no_other_server_is_spoken_to() {
     let http = connect("http://127.0.0.1:1").unwrap();
     let request = http::Request::get("http://127.0.0.1:2/a").body(HttpRequestBody::empty());
     let error = http.execute(request.unwrap()).await.unwrap_err();
-    assert!(error.to_string().contains("127.0.0.1:2/a is not the server that was named"));
+    assert!(error.to_string().contains("127.0.0.1:2/a blocked: it is not the configured S3 endpoint"));
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    /// The server neither applies nor answers the request.
+    /// The server neither applies the request nor responds.
     Mute,
     /// The server applies the request, and the connection breaks.
     LoseResponse,
     /// The server applies the request and responds with status 500.
     ServerError,
-    /// The server sends half of the body and then nothing.
+    /// The server sends half of the body and then stalls.
     Stall,
 }
 
@@ -66,7 +66,7 @@ const FAULTS: [Fault; 4] = [Fault::Mute, Fault::LoseResponse, Fault::ServerError
 struct State {
     objects: BTreeMap<String, Bytes>,
     requests: usize,
-    /// The number of the request that fails, and how it fails.
+    /// The sequence number of the request to fail, and the fault to inject.
     fault: Option<(usize, Fault)>,
     ignored_header: Option<&'static str>,
 }
@@ -168,7 +168,7 @@ impl HttpService for Server {
     }
 }
 
-/// Uses every kind of request, and holds the lock across several renewals.
+/// Exercises every request type, and holds the lock across several renewals.
 async fn work(place: &Objects) -> Result<()> {
     let lock = place.lock().await?;
     place.put("pieces/1", b"contents".to_vec()).await?;
