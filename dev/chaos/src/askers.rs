@@ -1,9 +1,11 @@
-//! Questions to each member of the scheduler, past what clients know of leaders: as of one who has not heard of a new one.
+//! Polls every scheduler member directly for timestamps and ids, like a client with a stale view of
+//! the leader.
 //!
-//! The client crate goes elsewhere after a second of silence. These ask every member all the time, without waiting for
-//! earlier answers, and no cut of the network keeps them from it. While a member stands still, questions pile up in its
-//! socket, and it reads them when another one has led for long; one that is cut off from the others is still asked by them.
-//! Whatever such a member hands out must be as good as if it led.
+//! The regular client fails over after one second without a response. These pollers keep sending to
+//! every member without waiting for earlier responses, and network partitions do not affect them.
+//! Requests queue in the socket of a paused member, which reads them long after a new leader was
+//! elected. A partitioned member also keeps receiving requests. Any timestamp or id that such a
+//! deposed leader returns must meet the same guarantees as one from the current leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,26 +24,27 @@ use crate::{
     monitor::Monitor,
 };
 
-/// How often each member is asked.
+/// The interval between requests to each member.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
-/// Questions under way to one member: some seconds of standing still.
+/// The maximum number of in-flight requests per member. This covers a pause of several seconds.
 const UNDER_WAY_MAX: usize = 100;
 
-/// How long a member may take to answer: longer than it ever stands still.
+/// The request timeout, which is longer than any injected pause.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Those who ask. They end when this is dropped.
+/// The polling tasks. Dropping this value aborts them.
 #[derive(Debug)]
 pub struct Askers {
     _tasks: JoinSet<()>,
 }
 
 impl Askers {
-    /// Asks all schedulers of `cluster`, which has the id `cluster_id`, and holds what they hand out against `monitor`.
+    /// Starts polling every scheduler member of `cluster`. `monitor` checks the returned timestamps
+    /// and ids.
     ///
     /// # Errors
-    /// An address is none.
+    /// Returns an error if a member's address is invalid.
     pub fn start(cluster: &Cluster, cluster_id: u64, monitor: &Monitor) -> anyhow::Result<Askers> {
         let mut tasks = JoinSet::new();
         for node_id in cluster.schedulers() {
@@ -74,7 +77,7 @@ impl Member {
             let (member, monitor) = (self.clone(), monitor.clone());
             under_way.spawn(async move {
                 let _permit = permit;
-                // Most are refused: one member leads.
+                // Most requests are rejected, because only one member is the leader.
                 let _ = monitor.timestamp(member.timestamp()).await;
                 let _ = monitor.id(member.id()).await;
             });
@@ -87,11 +90,11 @@ impl Member {
 
     async fn timestamp(&self) -> Answer<u64> {
         let request = TsoRequest { header: self.header(), count: 1, ..TsoRequest::default() };
-        // The stream stays open, as that of a client does.
+        // Keep the request stream open, as a real client does.
         let requests = tokio_stream::once(request).chain(tokio_stream::pending());
         let answers = self.client.clone().tso(requests).await.map_err(refused)?;
         let answer = answers.into_inner().message().await.map_err(refused)?;
-        let answer = answer.ok_or_else(|| Failure::Refused("the stream has ended".into()))?;
+        let answer = answer.ok_or_else(|| Failure::Refused("the TSO stream ended without a response".into()))?;
         accepted(answer.header.as_ref())?;
         let timestamp = answer.timestamp.unwrap_or_default();
         let number = |part: i64| u64::try_from(part).unwrap_or_default();
@@ -106,7 +109,8 @@ impl Member {
     }
 }
 
-/// What nobody was given may never be given to anybody: there is no third outcome.
+/// Treats every RPC error as a definite failure. A timestamp or id that was never received cannot
+/// cause a violation, so no outcome is indeterminate.
 fn refused(status: Status) -> Failure {
     Failure::Refused(status.to_string())
 }

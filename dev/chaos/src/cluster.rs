@@ -1,10 +1,11 @@
-//! A cluster of real processes: schedulers and stores, each with its folder, log and ports, over all starts.
+//! A cluster of real scheduler and store processes. Each node keeps its directory, log and ports
+//! across restarts.
 //!
-//! Ports are chosen once, outside of the range from which the kernel takes the ports of outgoing connections, so that
-//! nobody takes one while its process is down. Everybody dials a node by its advertised address, which belongs to
-//! [`crate::network`].
+//! Ports are chosen once, below the kernel's ephemeral port range, so that an outgoing connection
+//! cannot take the port of a node that is down. All traffic to a node goes through its advertised
+//! address, which is a proxy in [`crate::network`].
 //!
-//! Invariant: a dropped cluster has no process left.
+//! Dropping the cluster kills all of its processes.
 
 use std::{
     collections::BTreeSet,
@@ -28,11 +29,11 @@ const ENDED_WITHIN: Duration = Duration::from_secs(15);
 /// Identifies a node, or the clients as one end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeId {
-    /// The member of the scheduler that is counted so.
+    /// A scheduler member, numbered from 1.
     Scheduler(usize),
-    /// The store that is counted so.
+    /// A store, numbered from 1.
     Store(usize),
-    /// Everybody else.
+    /// Any process that is not a node of the cluster.
     Client,
 }
 
@@ -46,48 +47,49 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Which program a node runs.
+/// The tinykv version that a node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// An older version of the product.
+    /// The older binary in an upgrade test.
     Older,
-    /// The one that is tried.
+    /// The binary under test.
     Newer,
 }
 
-/// How the product is started.
+/// The configuration for starting a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterLaunch {
-    /// Its executable.
+    /// The tinykv binary under test.
     pub binary: PathBuf,
-    /// That of an older version, with which all nodes begin.
+    /// An older binary for upgrade tests. If set, all nodes start on it.
     pub older: Option<PathBuf>,
-    /// Where folders and logs lie.
+    /// The directory for the nodes' data and logs.
     pub dir: PathBuf,
     /// The number of scheduler nodes. With 0, the only store runs the scheduler in its own process, as `tinykv dev`.
     pub schedulers: usize,
-    /// How many stores.
+    /// The number of stores.
     pub stores: usize,
-    /// Whether there is one more store, which takes the place of one that leaves.
+    /// Whether to reserve a spare store that can replace a decommissioned one.
     pub has_spare: bool,
-    /// Settings of all nodes, as `KEY=VALUE`.
+    /// Settings for all nodes, as `KEY=VALUE`.
     pub settings: Vec<String>,
 }
 
-/// A node: what stays of it over its starts, and its process if it runs.
+/// A node's configuration, which persists across restarts, and its current process.
 #[derive(Debug)]
 pub struct Node {
-    /// Which one it is.
+    /// The node's role and number.
     pub node_id: NodeId,
-    /// Where it listens.
+    /// The address that the process listens on.
     pub addr: String,
-    /// What others dial.
+    /// The address that clients and other nodes connect to.
     pub advertised: String,
-    /// What it runs from its next start on.
+    /// The version to run on the next start.
     pub version: Version,
-    /// Its data; may be moved before the first start.
+    /// The data directory. It may be changed before the first start.
     pub data: PathBuf,
-    /// Whether it is one of the cluster, running or not.
+    /// Whether the node belongs to the cluster, even if it is down. False for a spare or
+    /// decommissioned store.
     pub takes_part: bool,
     status_addr: String,
     log: PathBuf,
@@ -95,22 +97,22 @@ pub struct Node {
     process: Option<Process>,
 }
 
-/// The nodes.
+/// The nodes of a test cluster.
 #[derive(Debug)]
 pub struct Cluster {
     launch: ClusterLaunch,
-    /// The schedulers first, then the stores.
+    /// The scheduler members, followed by the stores.
     nodes: Vec<Node>,
 }
 
-/// Ports are taken from here: below those of outgoing connections.
+/// The range that node ports are chosen from. It is below the ephemeral port range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 impl Cluster {
-    /// Chooses ports and makes folders. Nothing runs yet.
+    /// Allocates ports and creates the node directories, without starting any process.
     ///
     /// # Errors
-    /// There are not enough free ports, or the folder can't be used.
+    /// Returns an error if there are not enough free ports or a directory cannot be created.
     pub fn new(launch: ClusterLaunch) -> anyhow::Result<Cluster> {
         let stores = launch.stores + usize::from(launch.has_spare);
         let schedulers = (1..=launch.schedulers).map(NodeId::Scheduler);
@@ -118,7 +120,8 @@ impl Cluster {
         let mut taken = BTreeSet::new();
         let mut port = || -> anyhow::Result<String> {
             for _ in 0..1000 {
-                // Ports do not depend on the seed, so that runs with equal seeds can overlap.
+                // Ports do not depend on the seed, so that runs with the same seed can execute
+                // concurrently.
                 let port = fastrand::u16(PORTS);
                 if taken.insert(port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
                     return Ok(format!("127.0.0.1:{port}"));
@@ -148,36 +151,36 @@ impl Cluster {
         Ok(Cluster { launch, nodes })
     }
 
-    /// All nodes, the schedulers first, one that takes no part included.
+    /// Returns all nodes, including a spare store. Scheduler members come first.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The nodes that are members of the cluster.
+    /// Returns the nodes that belong to the cluster.
     pub fn node_ids(&self) -> Vec<NodeId> {
         self.nodes.iter().filter(|node| node.takes_part).map(|node| node.node_id).collect()
     }
 
-    /// The store nodes.
+    /// Returns the stores that belong to the cluster.
     pub fn stores(&self) -> Vec<NodeId> {
         let mut node_ids = self.node_ids();
         node_ids.retain(|node_id| matches!(node_id, NodeId::Store(_)));
         node_ids
     }
 
-    /// The scheduler nodes.
+    /// Returns the scheduler members.
     pub fn schedulers(&self) -> Vec<NodeId> {
         let mut node_ids = self.node_ids();
         node_ids.retain(|node_id| matches!(node_id, NodeId::Scheduler(_)));
         node_ids
     }
 
-    /// Whether one process runs both the scheduler and the only store.
+    /// Returns true if one process runs both the scheduler and the only store.
     pub fn is_one_store(&self) -> bool {
         self.launch.schedulers == 0
     }
 
-    /// What clients and stores dial to find the scheduler.
+    /// Returns the comma-separated scheduler endpoints for clients and stores.
     pub fn endpoints(&self) -> String {
         if self.is_one_store() {
             return self.nodes[0].advertised.clone();
@@ -187,20 +190,20 @@ impl Cluster {
         Vec::from_iter(urls).join(",")
     }
 
-    /// The node at `node_id`, which is none of the clients.
+    /// Returns the node `node_id`. Panics for [`NodeId::Client`] or an unknown node.
     pub fn node(&self, node_id: NodeId) -> &Node {
-        self.nodes.iter().find(|node| node.node_id == node_id).expect("a node of this cluster")
+        self.nodes.iter().find(|node| node.node_id == node_id).expect("node should exist in the cluster")
     }
 
-    /// Like [`Cluster::node`].
+    /// Like [`Cluster::node`], but returns a mutable reference.
     pub fn node_mut(&mut self, node_id: NodeId) -> &mut Node {
-        self.nodes.iter_mut().find(|node| node.node_id == node_id).expect("a node of this cluster")
+        self.nodes.iter_mut().find(|node| node.node_id == node_id).expect("node should exist in the cluster")
     }
 
-    /// Starts a node that is down. It is not ready yet.
+    /// Starts a stopped node, without waiting for it to become ready.
     ///
     /// # Errors
-    /// The executable or the folder can't be used.
+    /// Returns an error if the process cannot be spawned.
     pub fn start(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         let schedulers = self.endpoints();
         let launch = self.launch.clone();
@@ -217,7 +220,7 @@ impl Cluster {
             .arg("--ready-file")
             .arg(&node.ready_file);
         match node_id {
-            // There is no proxy in this mode, so the scheduler takes the advertised port.
+            // One-store mode has no proxy, so the scheduler listens on the advertised port.
             _ if launch.schedulers == 0 => {
                 command.args(["--scheduler-addr", &node.advertised]);
                 command.args(["--config", &format!("server.addr={}", node.addr)]);
@@ -226,7 +229,7 @@ impl Cluster {
             NodeId::Scheduler(_) => {
                 command.args(["--roles", "scheduler", "--scheduler-addr", &node.addr]);
                 command.args(["--advertise-scheduler-addr", &node.advertised]);
-                // Older versions have one, and no such option.
+                // Older versions support only one scheduler member and lack this option.
                 if 1 < launch.schedulers {
                     command.args(["--initial-cluster", &schedulers]);
                 }
@@ -244,23 +247,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs the product's command line against the cluster, and returns what it has printed.
+    /// Runs a tinykv CLI command against the cluster and returns its stdout.
     ///
     /// # Errors
-    /// It failed, with what it said.
+    /// Returns an error that includes stderr if the command fails.
     pub fn ask(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = product(&self.launch.binary);
         command.args(["--endpoints", &self.endpoints()]).args(arguments);
-        let output = command.output().context("cannot run the command line")?;
+        let output = command.output().context("cannot run the tinykv CLI")?;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{arguments:?}: {}: {said}", output.status);
+        ensure!(output.status.success(), "command {arguments:?} failed with {}: {said}", output.status);
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Waits until every node that was started is ready. Returns the longest time since a start.
+    /// Waits until every started node is ready. Returns the longest time since a node was spawned.
     ///
     /// # Errors
-    /// One ended, or was not ready in time.
+    /// Returns an error if a node exits or is not ready in time.
     pub async fn ready(&mut self) -> anyhow::Result<Duration> {
         let mut longest = Duration::ZERO;
         for node in &mut self.nodes {
@@ -268,23 +271,23 @@ impl Cluster {
                 let (_, took) = process
                     .ready(READY_WITHIN)
                     .await
-                    .with_context(|| format!("{} does not come up", node.node_id))?;
+                    .with_context(|| format!("{} failed to start", node.node_id))?;
                 longest = longest.max(took);
             }
         }
         Ok(longest)
     }
 
-    /// SIGKILL to all of `node_ids`, and waits for their end.
+    /// Sends SIGKILL to all of `node_ids` and waits for them to exit.
     ///
     /// # Errors
-    /// One of them is down, or can't be waited for.
+    /// Returns an error if a node is not running or cannot be reaped.
     pub fn kill(&mut self, node_ids: &[NodeId]) -> anyhow::Result<()> {
-        // All get the signal before the first is waited for.
+        // Signal all nodes before waiting for any, so that they die at nearly the same time.
         let mut dying = Vec::new();
         for node_id in node_ids {
             let process = self.node_mut(*node_id).process.take();
-            let process = process.with_context(|| format!("{node_id} does not run"))?;
+            let process = process.with_context(|| format!("{node_id} is not running"))?;
             process.strike()?;
             dying.push(process);
         }
@@ -294,51 +297,52 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGTERM, and waits for the end in order.
+    /// Sends SIGTERM to a node and waits for a graceful shutdown.
     ///
     /// # Errors
-    /// It runs on, or ended otherwise.
+    /// Returns an error if the node is not running, does not exit in time, or exits with a failure
+    /// status.
     pub async fn stop(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         let node = self.node_mut(node_id);
-        let mut process = node.process.take().with_context(|| format!("{node_id} does not run"))?;
+        let mut process = node.process.take().with_context(|| format!("{node_id} is not running"))?;
         process.terminate()?;
         match process.ended(ENDED_WITHIN).await? {
             Some(status) if status.success() => Ok(()),
             Some(status) => {
-                bail!("after SIGTERM {node_id} ended with {status}\n{}", log_tail(&node.log))
+                bail!("{node_id} exited with {status} after SIGTERM\n{}", log_tail(&node.log))
             }
-            None => bail!("after SIGTERM {node_id} still runs after {ENDED_WITHIN:?}"),
+            None => bail!("{node_id} did not exit within {ENDED_WITHIN:?} of SIGTERM"),
         }
     }
 
-    /// The node's process.
+    /// Returns the node's process.
     ///
     /// # Errors
-    /// It does not run.
+    /// Returns an error if the node is not running.
     pub fn process(&mut self, node_id: NodeId) -> anyhow::Result<&mut Process> {
-        self.node_mut(node_id).process.as_mut().with_context(|| format!("{node_id} does not run"))
+        self.node_mut(node_id).process.as_mut().with_context(|| format!("{node_id} is not running"))
     }
 
-    /// Whether the node has a process, as far as is known.
+    /// Returns true if the node was started and has not been observed to exit.
     pub fn runs(&self, node_id: NodeId) -> bool {
         self.node(node_id).process.is_some()
     }
 
-    /// Takes note that the node's process has ended.
+    /// Records that the node's process has exited.
     pub fn forget(&mut self, node_id: NodeId) {
         self.node_mut(node_id).process = None;
     }
 
-    /// Removes the data of a node that is down: its next start is that of a new machine.
+    /// Deletes the data directory of a stopped node, so that it next starts as a new node.
     ///
     /// # Errors
-    /// The folder can't be removed.
+    /// Returns an error if the directory cannot be removed.
     pub fn wipe(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         let data = &self.node(node_id).data;
         std::fs::remove_dir_all(data).with_context(|| format!("cannot remove {}", data.display()))
     }
 
-    /// The process ids of the nodes that run.
+    /// Returns the process ids of the running nodes.
     pub fn ids(&self) -> Vec<(NodeId, u32)> {
         self.nodes
             .iter()
@@ -346,10 +350,11 @@ impl Cluster {
             .collect()
     }
 
-    /// Notices nodes that ended by themselves: returns them with what they said last.
+    /// Reaps nodes that exited unexpectedly. Returns a message with the exit status and log tail
+    /// for each.
     ///
     /// # Errors
-    /// A process can't be asked.
+    /// Returns an error if the status of a process cannot be polled.
     pub async fn ended_by_themselves(&mut self) -> anyhow::Result<Vec<String>> {
         let mut ended = Vec::new();
         for node in &mut self.nodes {
@@ -357,7 +362,7 @@ impl Cluster {
             if let Some(status) = process.ended(Duration::ZERO).await? {
                 node.process = None;
                 ended.push(format!(
-                    "{} ended by itself: {status}\n{}",
+                    "{} exited unexpectedly: {status}\n{}",
                     node.node_id,
                     log_tail(&node.log)
                 ));
@@ -366,18 +371,19 @@ impl Cluster {
         Ok(ended)
     }
 
-    /// The ends of all logs.
+    /// Returns the log tails of all nodes.
     pub fn log_tails(&self) -> String {
         self.nodes.iter().map(|node| log_tail(&node.log) + "\n").collect()
     }
 
-    /// Where folders and logs lie.
+    /// Returns the directory for the nodes' data and logs.
     pub fn dir(&self) -> &Path {
         &self.launch.dir
     }
 }
 
-/// The product, without the variables of whoever runs this program.
+/// Creates a command for `binary` that does not inherit the caller's `TINYKV_*` environment
+/// variables.
 fn product(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     for (name, _) in std::env::vars_os() {

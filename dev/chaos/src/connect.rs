@@ -12,24 +12,26 @@ use crate::{
     kv::Answer,
 };
 
-/// How soon a cluster without faults must acknowledge a write.
+/// How long a healthy cluster may take to acknowledge a write.
 pub(crate) const SERVES_WITHIN: Duration = Duration::from_secs(30);
 
-/// How many stores a cluster has.
+/// The number of stores in a test cluster.
 pub(crate) const STORES: usize = 3;
 
-/// How often something is asked for again while it is not there yet.
+/// The polling interval while waiting for a condition.
 pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// How often the scheduler is asked for its regions.
+/// The interval between refreshes of the region list from the scheduler.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
 
-/// A client that gives a write up when its store does not answer for seconds.
+/// Configures a workload client, which abandons an attempt if the store does not respond within two
+/// seconds.
 pub(crate) fn patient(seed: u64) -> TinykvDial {
     TinykvDial { seed, timeout: Duration::from_secs(10), attempt: Duration::from_secs(2) }
 }
 
-/// A client that soon tries again: what it can't write at once is not available.
+/// Configures a probe client with a short timeout. A write that does not succeed quickly counts as
+/// unavailability.
 pub(crate) fn impatient(seed: u64) -> TinykvDial {
     let soon = Duration::from_millis(250);
     TinykvDial { seed, timeout: soon, attempt: soon }
@@ -55,12 +57,12 @@ pub(crate) async fn dial_stores(cluster: &Cluster, client: &Tinykv) -> anyhow::R
         Ok((stores.len() == cluster.stores().len()).then_some(stores))
     })
     .await
-    .context("the scheduler does not know the stores")?;
+    .context("not all stores have registered with the scheduler")?;
     let mut direct = Vec::new();
     for node_id in cluster.stores() {
         let node = cluster.node(node_id);
         let info = known.iter().find(|store| store.address == node.advertised);
-        let info = info.with_context(|| format!("the scheduler does not know {node_id}"))?;
+        let info = info.with_context(|| format!("{node_id} is not registered with the scheduler"))?;
         direct.push(Direct::new(node_id, info.id.0, &node.addr)?);
     }
     Ok(direct)
@@ -79,7 +81,7 @@ pub(crate) async fn replicated(client: &Tinykv, regions: &Regions) -> anyhow::Re
         Ok(is_done.then_some(found))
     })
     .await
-    .context("the regions do not get their replicas")?;
+    .context("regions are not fully replicated")?;
     regions.set(found.into_iter().map(|info| info.region).collect());
     Ok(())
 }
@@ -87,17 +89,18 @@ pub(crate) async fn replicated(client: &Tinykv, regions: &Regions) -> anyhow::Re
 pub(crate) async fn watch_regions(client: Tinykv, regions: Regions) {
     loop {
         sleep(WATCH_EVERY).await;
-        // Without the scheduler, what was known before is all there is.
+        // Keep the last known regions while the scheduler is unavailable.
         if let Ok(found) = client.regions().await {
             regions.set(found.into_iter().map(|info| info.region).collect());
         }
     }
 }
 
-/// Asks again and again, for as long as a cluster may take to serve.
+/// Polls until the closure returns a value. Fails with the last error after
+/// [`AVAILABILITY_TIMEOUT`].
 pub(crate) async fn until<T>(mut ask: impl AsyncFnMut() -> Answer<Option<T>>) -> anyhow::Result<T> {
     let begin = Instant::now();
-    let mut last = "not yet".to_owned();
+    let mut last = "condition not met".to_owned();
     while begin.elapsed() < SERVES_WITHIN {
         match ask().await {
             Ok(Some(found)) => return Ok(found),
@@ -106,5 +109,5 @@ pub(crate) async fn until<T>(mut ask: impl AsyncFnMut() -> Answer<Option<T>>) ->
         }
         sleep(LOOK_AGAIN).await;
     }
-    bail!("after {SERVES_WITHIN:?}: {last}")
+    bail!("timed out after {SERVES_WITHIN:?}: {last}")
 }

@@ -1,8 +1,10 @@
-//! The calls of chaos on the product: through the client crate, also for ids, which applications do not ask for.
+//! Implements the harness's client traits on top of the `client` crate. Id allocation and GC use
+//! scheduler RPCs directly.
 //!
-//! Writes without an answer are reported, never sent again by the client: the history must know of every sending. What
-//! the client calls a failure it must mean: an error that is not "undetermined" counts as certainly without effect, so
-//! that a client or server that says so wrongly is found out.
+//! The client reports an indeterminate write instead of retrying it, because the history must
+//! record every attempt. Any error other than an undetermined outcome or an internal bug is
+//! recorded as a definite failure. The checkers therefore catch a client or server that reports
+//! failure for a write that took effect.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,22 +21,24 @@ use crate::{
     txns::{CommitMode, Locking, Look, Txn, Txns},
 };
 
-/// How long a call may take: longer than any pause, so that a paused process answers everything afterwards.
+/// The call timeout. It is longer than any injected pause, so a resumed process can respond to all
+/// queued requests.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Dials `tinykv` by the addresses of its scheduler.
+/// The options for connecting a client to tinykv.
 #[derive(Clone, Copy, Debug)]
 pub struct TinykvDial {
-    /// Decides the waits of retries.
+    /// The seed for retry backoff jitter.
     pub seed: u64,
-    /// How long a call may take.
+    /// The timeout for a whole call, including retries.
     pub timeout: Duration,
-    /// How long one store may take to answer before another one is tried.
+    /// The timeout for one attempt, after which the client tries another store.
     pub attempt: Duration,
 }
 
 impl TinykvDial {
-    /// For one process: there is nobody else to ask, so every call waits for it.
+    /// Returns options under which one attempt may use the whole call timeout. This suits a single
+    /// store, where there is no replica to fail over to.
     pub fn patient(seed: u64) -> TinykvDial {
         TinykvDial { seed, timeout: CALL_TIMEOUT, attempt: CALL_TIMEOUT }
     }
@@ -56,7 +60,7 @@ impl TinykvDial {
     }
 }
 
-/// A connection to `tinykv`.
+/// A client connection to a tinykv cluster.
 #[derive(Clone, Debug)]
 pub struct Tinykv {
     client: Client,
@@ -65,39 +69,40 @@ pub struct Tinykv {
 }
 
 impl Tinykv {
-    /// All regions, as the scheduler knows them.
+    /// Fetches all regions from the scheduler.
     pub async fn regions(&self) -> Answer<Vec<RegionInfo>> {
         let everything = KeyRange { start: Bytes::new(), end: Bytes::new() };
         self.client.regions(everything, REGIONS_MAX).await.map_err(failure)
     }
 
-    /// All stores, as the scheduler knows them.
+    /// Fetches all stores from the scheduler.
     pub async fn stores(&self) -> Answer<Vec<StoreInfo>> {
         self.client.stores().await.map_err(failure)
     }
 
-    /// The cluster's id.
+    /// Returns the cluster id.
     pub fn cluster_id(&self) -> u64 {
         self.client.cluster_id().0
     }
 
-    /// The scheduler's members.
+    /// Fetches the scheduler members.
     pub async fn members(&self) -> Answer<Vec<MemberInfo>> {
         self.client.members().await.map_err(failure)
     }
 
-    /// Those of them that have no vote yet.
+    /// Fetches the ids of the scheduler members that are still learners.
     pub async fn learning_members(&self) -> Answer<Vec<u64>> {
         self.client.learning_members().await.map_err(failure)
     }
 
-    /// Sends a member of the scheduler away.
+    /// Removes a scheduler member.
     pub async fn remove_member(&self, id: u64) -> Answer<()> {
         self.client.remove_member(id).await.map_err(failure)
     }
 }
 
-/// How many regions are looked at. Few keys make few regions.
+/// The maximum number of regions to fetch. The workloads use few keys, so there are far fewer
+/// regions.
 const REGIONS_MAX: usize = 1000;
 
 fn failure(error: client::Error) -> Failure {

@@ -1,9 +1,11 @@
-//! Requests to one store, past every route: what a client with an old route, or one that reads followers, does.
+//! Reads sent directly to one store, like those of a client with a stale region cache or one that
+//! uses follower reads.
 //!
-//! The client crate goes where the leader is; a wrong answer of a store that only believes that it leads would hardly
-//! be seen through it. [`Readers`] therefore ask every store all the time, as leader and as follower, without waiting
-//! for earlier answers. While a store stands still, requests pile up in its socket, and it answers them when it goes
-//! on: by a lease that is over, or by ReadIndex, which is what the history will say.
+//! The regular client follows the leader, so it would rarely see a stale read from a deposed
+//! leader. [`Readers`] therefore keep sending leader reads and replica reads to every store,
+//! without waiting for earlier responses. Requests queue in the socket of a paused store, which
+//! serves them when it resumes. The history then shows whether the store used an expired lease
+//! instead of ReadIndex.
 
 use std::{
     sync::{Arc, Mutex},
@@ -29,35 +31,36 @@ use crate::{
     txn_history::{self, KEYS, TxnRecorder},
 };
 
-/// How raw keys lie in the cluster, which is one of API V2: it takes both kinds.
+/// The layout of raw keys. The test cluster uses API V2, which supports raw and transactional keys
+/// together.
 pub const RAW: KeyLayout = KeyLayout::RawV2 { keyspace: DEFAULT_KEYSPACE };
 
-/// How transactional keys lie there.
+/// The layout of transactional keys.
 pub const TXN: KeyLayout = KeyLayout::TxnV2 { keyspace: DEFAULT_KEYSPACE };
 
-/// Whom a store reads for.
+/// The read mode of a direct request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadAs {
-    /// It must lead.
+    /// A leader read, which a follower rejects.
     Leader,
-    /// It may follow.
+    /// A replica read, which a follower may serve.
     Replica,
 }
 
-/// The regions as they were last known.
+/// A shared cache of the cluster's regions.
 #[derive(Clone, Debug, Default)]
 pub struct Regions(Arc<Mutex<Vec<Region>>>);
 
 impl Regions {
-    /// Takes over what is known now.
+    /// Replaces the cached regions.
     pub fn set(&self, regions: Vec<Region>) {
-        *self.0.lock().expect("nobody panics with it") = regions;
+        *self.0.lock().expect("mutex poisoned") = regions;
     }
 
-    /// The region of a key of this layout.
+    /// Returns the cached region that contains the user key `key` under `layout`.
     pub fn of(&self, layout: KeyLayout, key: &Bytes) -> Option<Region> {
         let key = &layout.region_key(&layout.request_key(key.clone()));
-        let regions = self.0.lock().expect("nobody panics with it");
+        let regions = self.0.lock().expect("mutex poisoned");
         let covers = |region: &&Region| {
             let range = &region.range;
             range.start <= *key && (range.end.is_empty() || *key < range.end)
@@ -65,36 +68,38 @@ impl Regions {
         regions.iter().find(covers).cloned()
     }
 
-    /// How many there are.
+    /// Returns the number of cached regions.
     pub fn count(&self) -> usize {
-        self.0.lock().expect("nobody panics with it").len()
+        self.0.lock().expect("mutex poisoned").len()
     }
 }
 
-/// A connection to one store.
+/// A gRPC connection to one store that bypasses the client's routing.
 #[derive(Clone, Debug)]
 pub struct Direct {
-    /// Which store.
+    /// The node that runs the store.
     pub node_id: NodeId,
-    /// Its id in the cluster.
+    /// The store id.
     pub id: u64,
     client: TikvClient<Channel>,
 }
 
 impl Direct {
-    /// Will connect to the store `id` at `addr`.
+    /// Creates a lazy connection to the store `id` at `addr`.
     ///
     /// # Errors
-    /// The address is none.
+    /// Returns an error if the address is invalid.
     pub fn new(node_id: NodeId, id: u64, addr: &str) -> anyhow::Result<Direct> {
         let channel = Endpoint::try_from(format!("http://{addr}"))?.connect_lazy();
         Ok(Direct { node_id, id, client: TikvClient::new(channel) })
     }
 
-    /// Asks this store, and no other, for the raw `key`. Any refusal is [`Failure::Refused`].
+    /// Reads the raw `key` from this store only.
     ///
     /// # Errors
-    /// The store does not lead or does not have the region, or there was no answer in time.
+    /// Returns [`Failure::Rejected`] if the store rejects the read, for example because it is not
+    /// the leader or lacks the region. Returns [`Failure::Unknown`] on a timeout or transport
+    /// error.
     pub async fn get(
         &self,
         region: &Region,
@@ -119,10 +124,10 @@ impl Direct {
         Ok((!answer.not_found).then_some(answer.value))
     }
 
-    /// As [`Direct::get`], what the transactional `key` held at `ts`; only a leader says. A lock in the way is a refusal.
+    /// Reads the transactional `key` at `ts` from this store only, as a leader read.
     ///
     /// # Errors
-    /// See there.
+    /// Fails like [`Direct::get`]. Also returns [`Failure::Rejected`] if the key is locked.
     pub async fn get_at(
         &self,
         region: &Region,
@@ -148,8 +153,10 @@ impl Direct {
         Ok((!answer.not_found).then_some(answer.value))
     }
 
+    /// Builds the request context for this store's peer of `region`.
+    ///
     /// # Errors
-    /// The region has no peer there.
+    /// Returns [`Failure::Rejected`] if the region has no peer on this store.
     fn context(
         &self,
         region: &Region,
@@ -157,7 +164,7 @@ impl Direct {
         read_as: ReadAs,
     ) -> Answer<kvrpcpb::Context> {
         let Some(peer) = region.peers.iter().find(|peer| peer.store_id.0 == self.id) else {
-            return Err(Failure::Refused("no replica there".into()));
+            return Err(Failure::Refused("the region has no peer on this store".into()));
         };
         Ok(kvrpcpb::Context {
             region_id: region.id.0,
@@ -178,16 +185,16 @@ fn wire(peer: Peer) -> metapb::Peer {
     metapb::Peer { id: peer.id.0, store_id: peer.store_id.0, ..metapb::Peer::default() }
 }
 
-/// How often each store is asked.
+/// The interval between reads to each store.
 const READ_EVERY: Duration = Duration::from_millis(25);
 
-/// Requests under way to one store: some seconds of standing still.
+/// The maximum number of in-flight reads per store. This covers a pause of about three seconds.
 const UNDER_WAY_MAX: usize = 128;
 
-/// How long a store may take to answer: longer than it ever stands still.
+/// The read timeout, which is longer than any injected pause.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asks every store all the time.
+/// Background tasks that continuously send direct reads to every store.
 #[derive(Debug)]
 pub struct Readers {
     stop: watch::Sender<bool>,
@@ -195,7 +202,8 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Starts them. They note what they read as tasks from `who` on, and ask `clock` for timestamps.
+    /// Starts one reader per store. The readers record their operations under consecutive task ids
+    /// from `task_id`, and fetch timestamps from `clock`.
     pub fn start<K: Kv>(
         stores: &[Direct],
         regions: &Regions,
@@ -222,12 +230,12 @@ impl Readers {
         Readers { stop, tasks }
     }
 
-    /// Stops them. Returns how many reads were answered.
+    /// Stops the readers and returns the number of successful reads.
     pub async fn stop(mut self) -> u64 {
         self.stop.send_replace(true);
         let mut answered = 0;
         while let Some(done) = self.tasks.join_next().await {
-            answered += done.expect("no reader panics");
+            answered += done.expect("reader task panicked");
         }
         answered
     }
@@ -266,7 +274,7 @@ impl<K: Kv> Reader<K> {
                         continue;
                     }
                     let read_as = if rng.bool() { ReadAs::Leader } else { ReadAs::Replica };
-                    // As leader it is asked for hot keys, where a stale answer shows at once.
+                    // Leader reads use hot keys, which change often enough to expose a stale read.
                     let key = match read_as {
                         ReadAs::Leader => hot_key(&mut rng),
                         ReadAs::Replica => draw_key(&mut rng),
@@ -280,7 +288,7 @@ impl<K: Kv> Reader<K> {
         }
     }
 
-    /// Reads a transactional key as of now.
+    /// Reads a transactional key at a fresh timestamp. Returns true if the read succeeded.
     async fn read_now(&self, number: Key) -> bool {
         let newest = self.txns.newest_commit();
         let Ok(ts) = self.clock.timestamp().await else { return false };

@@ -1,11 +1,12 @@
-//! A disk of our own: an ext4 file system in a file, on a loop device, that can lose its power.
+//! An ext4 file system on a loop device, used to simulate power loss.
 //!
-//! The power cut is ext4's own shutdown call (`EXT4_IOC_SHUTDOWN` without flushing the log, which `xfs_io -x -c
-//! shutdown` makes): from then on every access gives an I/O error, and after the next mount only what was synced
-//! is there. Root and loop devices are needed; where they are missing, [`allowed`] says so.
+//! A power cut uses ext4's shutdown ioctl, `EXT4_IOC_SHUTDOWN`, without a journal flush.
+//! `xfs_io -x -c shutdown` issues this ioctl. Every later access fails with an I/O error, and only
+//! fsynced data survives the next mount. This needs root and loop devices, which
+//! [`check_supported`] tests for.
 //!
-//! Invariant: only the file system that this module made is ever shut down. [`LoopDisk::cut_power`] compares the
-//! device of the mount point with the loop device right before.
+//! Only a file system created by this module is ever shut down. [`LoopDisk::cut_power`] first
+//! verifies that the mount point is on the loop device.
 
 use std::{
     fs,
@@ -17,7 +18,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// The programs that are needed, and the Debian packages that have them.
+/// The required programs and the Debian packages that provide them.
 const PROGRAMS: [(&str, &str); 5] = [
     ("mkfs.ext4", "e2fsprogs"),
     ("losetup", "mount"),
@@ -26,13 +27,14 @@ const PROGRAMS: [(&str, &str); 5] = [
     ("xfs_io", "xfsprogs"),
 ];
 
-/// Where programs for root lie, also if the caller's path does not say so.
+/// The search path for the required programs. It includes the sbin directories, which the caller's
+/// `PATH` may lack.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin";
 
-/// Whether this process may make such disks.
+/// Checks that this process can create loop disks and cut their power.
 ///
 /// # Errors
-/// Why not, in words.
+/// Returns a description of the missing prerequisite.
 pub fn allowed() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("needs root (loop devices and mounts)".into());
@@ -46,15 +48,16 @@ pub fn allowed() -> Result<(), String> {
     if !Path::new("/dev/loop-control").exists() {
         return Err("needs loop devices (/dev/loop-control)".into());
     }
-    // What a container refuses shows only when it is tried.
+    // A container may block mounts or the ioctl, and the only way to find out is to try them.
     let probe = || -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
         LoopDisk::create(dir.path(), 16)?.cut_power()
     };
-    probe().map_err(|error| format!("not permitted here: {error:#}"))
+    probe().map_err(|error| format!("loop disks are not permitted on this machine: {error:#}"))
 }
 
-/// The disk. Unmounted and released when dropped; its file stays.
+/// A mounted loop disk. Dropping it unmounts the file system and detaches the device, but keeps the
+/// image file.
 #[derive(Debug)]
 pub struct LoopDisk {
     device: PathBuf,
@@ -63,16 +66,17 @@ pub struct LoopDisk {
 }
 
 impl LoopDisk {
-    /// Makes and mounts a disk of `mib` MiB in `dir`. Its file is sparse.
+    /// Creates and mounts a disk of `mib` MiB, backed by a sparse image file in `dir`.
     ///
     /// # Errors
-    /// One of the steps failed, with what the program said.
+    /// Returns an error with the tool's stderr if formatting, attaching or mounting fails.
     pub fn create(dir: &Path, mib: u64) -> anyhow::Result<LoopDisk> {
         let image = dir.join("disk.img");
         let file = fs::File::create(&image)?;
         file.set_len(mib << 20)?;
         drop(file);
-        // No reserved blocks and no lazy initialisation: what is free is free, and nothing writes behind our back.
+        // Disable reserved blocks and lazy initialisation, so that free space is exact and there
+        // are no background writes.
         run(
             &["mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"],
             &[&image],
@@ -80,21 +84,22 @@ impl LoopDisk {
         let mount = dir.join("disk");
         fs::create_dir_all(&mount)?;
         let device = PathBuf::from(run(&["losetup", "--find", "--show"], &[&image])?.trim());
-        ensure!(device.starts_with("/dev"), "losetup named no device: {}", device.display());
+        ensure!(device.starts_with("/dev"), "losetup returned an invalid device: {}", device.display());
         let mut disk = LoopDisk { device, mount, mounted: false };
         disk.mount_it()?;
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Cuts the power: nothing that was not synced survives, and nothing can be written or read any more.
+    /// Simulates a power cut. Data that was not fsynced is lost, and all I/O fails until the disk
+    /// is remounted.
     ///
     /// # Errors
-    /// The call was refused, or the mount point is not this disk.
+    /// Returns an error if the ioctl fails or the mount point is not on this disk's loop device.
     pub fn cut_power(&self) -> anyhow::Result<()> {
         let mounted = fs::metadata(&self.mount)?.dev();
         let device = fs::metadata(&self.device)?.rdev();
@@ -103,20 +108,20 @@ impl LoopDisk {
         Ok(())
     }
 
-    /// Puts the power back: unmounts what is left and mounts what the disk has. Nobody may have files open on it.
+    /// Remounts the disk after a power cut. No process may have files open on it.
     ///
     /// # Errors
-    /// Somebody has, or the file system does not mount.
+    /// Returns an error if the disk is busy or the file system cannot be mounted.
     pub fn remount(&mut self) -> anyhow::Result<()> {
         run(&["umount"], &[&self.mount])?;
         self.mounted = false;
         self.mount_it()
     }
 
-    /// Bytes that are free for everybody.
+    /// Returns the bytes available to unprivileged users.
     ///
     /// # Errors
-    /// The file system does not answer.
+    /// Returns an error if `statvfs` fails.
     pub fn free_bytes(&self) -> anyhow::Result<u64> {
         let facts = rustix::fs::statvfs(&self.mount)?;
         Ok(facts.f_bavail * facts.f_frsize)
@@ -131,7 +136,8 @@ impl LoopDisk {
 
 impl Drop for LoopDisk {
     fn drop(&mut self) {
-        // Best effort: the machine may have taken things away, and a message would hide the real failure.
+        // Cleanup is best effort. The mount may already be gone, and an error here would obscure
+        // the real failure.
         if self.mounted && run(&["umount"], &[&self.mount]).is_err() {
             let _ = run(&["umount", "--lazy"], &[&self.mount]);
         }
@@ -139,14 +145,15 @@ impl Drop for LoopDisk {
     }
 }
 
-/// Takes all space but `left` bytes.
+/// Fills the disk with a file at `path` until about `remaining` bytes are free.
 ///
 /// # Errors
-/// The disk gives another error than that it is full.
+/// Returns any I/O error other than `ENOSPC`.
 pub fn fill(disk: &LoopDisk, path: &Path, left: u64) -> anyhow::Result<()> {
     let file = fs::File::create(path)?;
     let mut taken = 0;
-    // In pieces that become smaller, since what is free is not what a single file gets.
+    // Allocate in decreasing sizes, because a single file cannot use all of the reported free
+    // space.
     for piece in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
         while left + piece <= disk.free_bytes()? {
             match fallocate(&file, FallocateFlags::empty(), taken, piece) {
@@ -179,7 +186,8 @@ mod tests {
 
     use super::*;
 
-    /// The premise of every power cut: what was synced is there, what was not is gone, and writes fail in between.
+    /// Checks the premise of the power cut tests. Only fsynced data survives, and writes fail until
+    /// the remount.
     #[test]
     fn a_power_cut_keeps_what_was_synced_and_nothing_else() {
         if let Err(why) = allowed() {
@@ -208,11 +216,12 @@ mod tests {
     #[test]
     fn only_its_own_file_system_is_ever_cut() {
         let dir = tempfile::tempdir().unwrap();
-        // A mount point that is not on the device: what an unmount behind our back would leave.
+        // Use a mount point that is not on the device, as if another process had unmounted the
+        // disk.
         let disk =
             LoopDisk { device: "/dev/null".into(), mount: dir.path().into(), mounted: false };
         let refusal = disk.cut_power().unwrap_err().to_string();
         assert!(refusal.contains("is not on /dev/null"), "{refusal}");
-        std::mem::forget(disk); // There is nothing to release.
+        std::mem::forget(disk); // Skip `Drop`, because there is no loop device to detach.
     }
 }

@@ -1,4 +1,4 @@
-//! A disk of its own for each store: to lose its power, fail, and fill up.
+//! A separate loop disk for each store, for injecting power cuts, fsync failures and full disks.
 
 use std::{collections::BTreeMap, fs::File, path::PathBuf};
 
@@ -12,15 +12,16 @@ use crate::{
 /// Free space on a nearly full disk: too little to accept writes, enough to shut down cleanly.
 const LEFT_BYTES: u64 = 12 << 20;
 
-/// The disks of the stores.
+/// The loop disks of a cluster, by store.
 #[derive(Debug)]
 pub struct Disks(BTreeMap<NodeId, LoopDisk>);
 
 impl Disks {
-    /// Makes sparse disks of `mib` MiB, and moves the stores' data there; nothing may have been started yet.
+    /// Creates a sparse disk of `mib` MiB for each store, and points the store's data directory at
+    /// it. Must be called before any store starts.
     ///
     /// # Errors
-    /// Why this machine does not permit it, in words.
+    /// Returns the reason if this machine cannot create loop disks.
     pub fn create(cluster: &mut Cluster, mib: u64) -> Result<Disks, String> {
         allowed()?;
         let mut disks = BTreeMap::new();
@@ -33,7 +34,8 @@ impl Disks {
         Ok(Disks(disks))
     }
 
-    /// Everything that was not synced is gone, and everything fails from now on.
+    /// Cuts the power to a store's disk. Data that was not fsynced is lost, and all further I/O
+    /// fails.
     ///
     /// # Errors
     /// See [`LoopDisk::cut_power`].
@@ -41,7 +43,7 @@ impl Disks {
         self.disk(node_id)?.cut_power()
     }
 
-    /// The disk works again, with what was synced. The store must be dead.
+    /// Remounts a store's disk after a power cut. The store must not be running.
     ///
     /// # Errors
     /// See [`LoopDisk::remount`].
@@ -49,19 +51,20 @@ impl Disks {
         self.disk(node_id)?.remount()
     }
 
-    /// Takes the space: all but a little, or the last byte.
+    /// Fills a store's disk, either completely or leaving a few MiB free.
     ///
     /// # Errors
-    /// The file system refuses for another reason.
+    /// Returns any I/O error other than `ENOSPC`.
     pub fn fill(&mut self, node_id: NodeId, to_the_last_byte: bool) -> anyhow::Result<()> {
         let filler = self.filler(node_id)?;
         fill(self.disk(node_id)?, &filler, if to_the_last_byte { 0 } else { LEFT_BYTES })
     }
 
-    /// Gives the space back, for good: a removal that was not synced is undone by the next power cut.
+    /// Removes the filler file. The removal is fsynced, because a later power cut would otherwise
+    /// undo it.
     ///
     /// # Errors
-    /// The file system refuses.
+    /// Returns an error if the removal or the fsync fails.
     pub fn free(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         std::fs::remove_file(self.filler(node_id)?)?;
         Ok(File::open(self.disk(node_id)?.path())?.sync_all()?)
@@ -72,6 +75,6 @@ impl Disks {
     }
 
     fn disk(&mut self, node_id: NodeId) -> anyhow::Result<&mut LoopDisk> {
-        self.0.get_mut(&node_id).with_context(|| format!("{node_id} has no disk"))
+        self.0.get_mut(&node_id).with_context(|| format!("{node_id} has no loop disk"))
     }
 }

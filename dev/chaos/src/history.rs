@@ -1,11 +1,13 @@
-//! What clients did and were told, with the moments, and the judgement over it.
+//! Records the history of raw operations and checks it.
 //!
-//! Every operation is noted before it is sent ([`Recorder::begin`]) and when its answer has come. An operation that is
-//! never answered stays open: it may have happened at any later time, or never. At the end each key's operations go to
-//! the two judges of crate `check`: one order explains all answers, and no acknowledged write is gone.
+//! Each operation is recorded at invocation ([`Recorder::begin`]) and at completion. An operation
+//! without a response is indeterminate: it may take effect at any later time, or never. At the end,
+//! two checkers from the `check` crate run on each key's history. One checks linearizability, and
+//! the other checks for lost writes.
 //!
-//! Invariant: a moment is the time since the run's beginning in nanoseconds, and all moments differ; they are drawn
-//! under one lock, a begin before its request and an end after its answer, so that their order is a real one.
+//! Event times are unique, and count nanoseconds since the start of the run. They are assigned
+//! under one lock, before the request is sent and after the response arrives. Their order is
+//! therefore consistent with real time.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use check::history::{Action, Content as Held, History, Operation, Seen};
+use check::history::{Action, Content, History, Operation, Seen};
 use tokio::time::Instant;
 
 use crate::{
@@ -23,12 +25,12 @@ use crate::{
     values::{decode, value_of},
 };
 
-/// How many keys without explanation are written out operation by operation.
+/// The maximum number of failing keys whose full history is dumped.
 const KEYS_WRITTEN_OUT_MAX: usize = 3;
 
-/// An operation that was begun.
+/// A handle to an invoked operation, used to record its completion.
 #[derive(Debug)]
-#[must_use = "an answer must be noted"]
+#[must_use = "the operation's outcome must be recorded"]
 pub struct Begun {
     key: Bytes,
     number: usize,
@@ -44,7 +46,7 @@ enum State {
 
 #[derive(Clone, Copy, Debug)]
 struct Record {
-    /// Who asked: a task of the load, or a reader of a store.
+    /// The workload task or direct reader that invoked the operation.
     who: u16,
     action: Action,
     begin: u64,
@@ -58,14 +60,14 @@ struct Records {
     keys: BTreeMap<Bytes, Vec<Record>>,
     counts: Counts,
     power: Power,
-    /// The findings of all checkpoints so far.
+    /// The accumulated results of all checkpoints.
     judgement: Judgement,
 }
 
 /// The state of a single store's disk during a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Power {
-    /// The disk works.
+    /// The disk is working normally.
     #[default]
     On,
     /// The cut is in progress. An fsync may falsely succeed now, so responses are ignored.
@@ -74,51 +76,51 @@ pub enum Power {
     Off,
 }
 
-/// How much was done.
+/// Operation counts for a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Counts {
-    /// Operations that began.
+    /// The number of invoked operations.
     pub operations: u64,
-    /// Writes that were acknowledged.
+    /// The number of acknowledged writes.
     pub acknowledged_writes: u64,
-    /// Reads that were answered.
+    /// The number of successful reads.
     pub reads: u64,
-    /// Operations whose outcome stayed unknown.
+    /// The number of indeterminate operations.
     pub unknown: u64,
-    /// Operations that were certainly not executed.
+    /// The number of operations that definitely failed.
     pub refused: u64,
 }
 
-/// What the judges say.
+/// The results of the lost-write and linearizability checkers.
 #[derive(Clone, Debug, Default)]
 pub struct Judgement {
-    /// Keys whose acknowledged writes are gone.
+    /// The number of keys that lost an acknowledged write.
     pub lost: u64,
-    /// Keys whose answers no order explains.
+    /// The number of keys whose history is not linearizable.
     pub unexplained: u64,
-    /// Both in words.
+    /// A description of each violation.
     pub violations: Vec<String>,
-    /// The operations of the first of these keys, a line each.
+    /// The histories of the first few failing keys, one operation per line.
     pub written_out: String,
 }
 
-/// Notes operations. Clones share what they note.
+/// Records raw operations. Clones share the same history.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     records: Arc<Mutex<Records>>,
     begin: Instant,
-    /// Takes violations that show at once.
+    /// Receives violations that are detected without analysing the history.
     monitor: Monitor,
 }
 
 impl Recorder {
-    /// An empty history that begins now. Values that nobody wrote are reported to `monitor`.
+    /// Creates an empty history that starts now. Corrupt values are reported to `monitor`.
     pub fn new(monitor: Monitor) -> Recorder {
         Recorder { records: Arc::default(), begin: Instant::now(), monitor }
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().expect("no task panics while it holds the history")
+        self.records.lock().expect("history mutex poisoned")
     }
 
     fn moment(&self, records: &mut Records) -> u64 {
@@ -127,14 +129,14 @@ impl Recorder {
         records.last_moment
     }
 
-    /// A value that no other write has.
+    /// Returns a unique sequence number for the value of a write.
     pub fn new_value(&self) -> u64 {
         let mut records = self.records();
         records.last_value += 1;
         records.last_value
     }
 
-    /// Notes that `who` is about to do `action` on `key`.
+    /// Records that the task `task_id` is about to invoke `action` on `key`.
     pub fn begin(&self, who: u16, key: &Bytes, action: Action) -> Begun {
         let mut records = self.records();
         let begin = self.moment(&mut records);
@@ -146,7 +148,8 @@ impl Recorder {
         Begun { key: key.clone(), number, power: records.power }
     }
 
-    /// Notes that it was answered, and what the answer says of the content before.
+    /// Records a successful completion. `seen` is the previous content of the key, if the response
+    /// revealed it.
     pub fn answered(&self, begun: Begun, seen: Seen) {
         let mut records = self.records();
         if records.power != Power::On {
@@ -158,14 +161,14 @@ impl Recorder {
             if has_written && begun.power == Power::Off {
                 let key = begun.key;
                 self.report(format!(
-                    "a write of {key:?} was sent after the power cut and acknowledged"
+                    "a write to {key:?} was sent after the power cut, but was acknowledged"
                 ));
             }
             return;
         }
         let end = self.moment(&mut records);
         records.counts.unknown -= 1;
-        let of_key = records.keys.get_mut(&begun.key).expect("it was begun");
+        let of_key = records.keys.get_mut(&begun.key).expect("invoked key should be in the history");
         let record = &mut of_key[begun.number];
         record.state = State::Answered { end, seen };
         match record.action {
@@ -174,45 +177,47 @@ impl Recorder {
         }
     }
 
-    /// Notes what a read found.
-    pub fn read(&self, begun: Begun, found: Option<&[u8]>) -> Option<Held> {
+    /// Records a completed read and returns the decoded content. Returns `None` if the value is
+    /// corrupt.
+    pub fn read(&self, begun: Begun, found: Option<&[u8]>) -> Option<Content> {
         let held = self.held(&begun.key, found)?;
         self.answered(begun, Seen::Was(held));
         Some(held)
     }
 
-    /// Notes a failure. Unless the operation was refused for certain, it stays open.
+    /// Records a failure. The operation stays indeterminate unless the failure is definite.
     pub fn failed(&self, begun: Begun, failure: &Failure) {
         if failure.is_certain() {
             let mut records = self.records();
             records.counts.unknown -= 1;
             records.counts.refused += 1;
-            let of_key = records.keys.get_mut(&begun.key).expect("it was begun");
+            let of_key = records.keys.get_mut(&begun.key).expect("invoked key should be in the history");
             of_key[begun.number].state = State::Refused;
         }
     }
 
-    /// The value that these bytes are; `None`, and a violation, if nobody wrote such bytes.
-    pub fn held(&self, key: &Bytes, found: Option<&[u8]>) -> Option<Held> {
+    /// Decodes a value that was read. Reports a violation and returns `None` if no write could have
+    /// produced it.
+    pub fn held(&self, key: &Bytes, found: Option<&[u8]>) -> Option<Content> {
         decode(key, found).map_err(|violation| self.monitor.report(violation)).ok()
     }
 
-    /// The bytes of a value.
+    /// Returns the bytes to write to `key` for the sequence number `value`.
     pub fn bytes(key: &Bytes, value: u64) -> Bytes {
         value_of(key, value)
     }
 
-    /// Takes note of something that is wrong by itself.
+    /// Reports a violation to the monitor.
     pub fn report(&self, what: String) {
         self.monitor.report(Violation::Misbehaved(what));
     }
 
-    /// How much was done so far.
+    /// Returns the current operation counts.
     pub fn counts(&self) -> Counts {
         self.records().counts
     }
 
-    /// The keys of the history, in order.
+    /// Returns the keys in the history, sorted.
     pub fn keys(&self) -> Vec<Bytes> {
         self.records().keys.keys().cloned().collect()
     }
@@ -222,7 +227,7 @@ impl Recorder {
         self.records().power = power;
     }
 
-    /// Whether a write of `key` has an unknown outcome.
+    /// Returns true if `key` has an indeterminate write.
     pub fn has_pending_write(&self, key: &Bytes) -> bool {
         let is_pending = |r: &Record| matches!(r.state, State::Open) && r.action != Action::Read;
         self.records().keys.get(key).is_some_and(|records| records.iter().any(is_pending))
@@ -231,7 +236,7 @@ impl Recorder {
     /// Checks the history so far and restarts it from `last`, the contents read back after a crash of the only store.
     ///
     /// A pending write that the crash dropped must not appear later. No operation may be in flight.
-    pub fn checkpoint(&self, last: &BTreeMap<Bytes, Held>) {
+    pub fn checkpoint(&self, last: &BTreeMap<Bytes, Content>) {
         let judgement = self.judge(last);
         let mut records = self.records();
         records.judgement = judgement;
@@ -245,8 +250,8 @@ impl Recorder {
         }
     }
 
-    /// Asks the judges. `last` is what each key was found to hold after everything.
-    pub fn judge(&self, last: &BTreeMap<Bytes, Held>) -> Judgement {
+    /// Runs the checkers on every key. `last` holds the final read of each key.
+    pub fn judge(&self, last: &BTreeMap<Bytes, Content>) -> Judgement {
         let records = self.records();
         let mut judgement = records.judgement.clone();
         let mut written_out =
@@ -359,14 +364,14 @@ mod tests {
         let first = put(&recorder);
         let open = recorder.new_value();
         let begun = recorder.begin(0, &KEY, Action::Put(open));
-        recorder.failed(begun, &Failure::Unknown("no answer".into()));
+        recorder.failed(begun, &Failure::Unknown("no response".into()));
         read(&recorder, first);
         read(&recorder, open);
         assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 0);
 
         let refused = recorder.new_value();
         let begun = recorder.begin(0, &KEY, Action::Put(refused));
-        recorder.failed(begun, &Failure::Refused("not now".into()));
+        recorder.failed(begun, &Failure::Refused("unavailable".into()));
         read(&recorder, refused);
         assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 1);
         assert_eq!((recorder.counts().unknown, recorder.counts().refused), (1, 1));

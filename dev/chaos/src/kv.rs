@@ -1,26 +1,29 @@
-//! The few calls that chaos makes, and what it must know of their failures.
+//! The raw key-value interface that the workloads use, and the classification of its failures.
 //!
-//! The one distinction that counts: a request that was certainly refused had no effect, every other failure leaves
-//! the outcome open. In doubt an implementation must say [`Failure::Unknown`]; to say [`Failure::Refused`] wrongly
-//! would turn an honest server's write into a violation.
+//! A definite failure (Jepsen's `:fail`) means that the request had no effect. Every other failure
+//! is indeterminate (Jepsen's `:info`). When in doubt, an implementation must return
+//! [`Failure::Unknown`]. Wrongly returning [`Failure::Rejected`] would make a correct server's
+//! write look like a violation.
 
 use std::{fmt, future::Future};
 
 use bytes::Bytes;
 
-/// Why a call gave no result.
+/// The outcome of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It certainly had no effect. Holds the code of the catalogue (`TK6002`) if there is one, and the message.
+    /// The call definitely had no effect. Holds the message, prefixed with the error code (such as
+    /// `TK6002`) if there is one.
     Refused(String),
-    /// As that, because another transaction was there first: a new one may succeed, and nothing is wrong.
+    /// The call definitely had no effect because of a transaction conflict. Conflicts are expected,
+    /// and a new transaction may succeed.
     Conflict(String),
-    /// It may have taken effect, or may do so later.
+    /// The outcome is indeterminate. The call may have taken effect, or may do so later.
     Unknown(String),
 }
 
 impl Failure {
-    /// Whether the call certainly had no effect, and never will.
+    /// Returns true if the call had no effect and never will.
     pub fn is_certain(&self) -> bool {
         !matches!(self, Failure::Unknown(_))
     }
@@ -30,36 +33,36 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Failure::Conflict(why) => write!(f, "conflict: {why}"),
-            Failure::Refused(why) => write!(f, "refused: {why}"),
+            Failure::Refused(why) => write!(f, "rejected: {why}"),
             Failure::Unknown(why) => write!(f, "outcome unknown: {why}"),
         }
     }
 }
 
-/// The result of a call.
+/// The result of a client call.
 pub type Answer<T> = Result<T, Failure>;
 
-/// The answer of a compare-and-swap.
+/// The response to a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swapped {
-    /// Whether the new value is there now.
+    /// Whether the comparison succeeded and the new value was written.
     pub done: bool,
-    /// What was there before.
+    /// The value before the operation.
     pub previous: Option<Bytes>,
 }
 
-/// A connection to one cluster. Clones share it.
+/// A raw key-value client for one cluster. Clones share the connection.
 pub trait Kv: Clone + Send + Sync + 'static {
-    /// The value of `key`.
+    /// Reads the value of `key`.
     fn get(&self, key: Bytes) -> impl Future<Output = Answer<Option<Bytes>>> + Send;
 
-    /// Sets `key`.
+    /// Writes `value` to `key`.
     fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = Answer<()>> + Send;
 
-    /// Removes `key`.
+    /// Deletes `key`.
     fn delete(&self, key: Bytes) -> impl Future<Output = Answer<()>> + Send;
 
-    /// Sets `key` to `value` if it has `previous`.
+    /// Sets `key` to `value` if its current value is `previous`.
     fn compare_and_swap(
         &self,
         key: Bytes,
@@ -67,23 +70,23 @@ pub trait Kv: Clone + Send + Sync + 'static {
         value: Bytes,
     ) -> impl Future<Output = Answer<Swapped>> + Send;
 
-    /// Up to `limit` pairs in the order of their keys, from `start` on.
+    /// Returns up to `limit` pairs in key order, starting at `start`.
     fn scan(
         &self,
         start: Bytes,
         limit: u32,
     ) -> impl Future<Output = Answer<Vec<(Bytes, Bytes)>>> + Send;
 
-    /// A timestamp of the cluster.
+    /// Fetches a timestamp from the TSO.
     fn timestamp(&self) -> impl Future<Output = Answer<u64>> + Send;
 
-    /// An id of the cluster that nobody else has.
+    /// Allocates a cluster-wide unique id.
     fn id(&self) -> impl Future<Output = Answer<u64>> + Send;
 }
 
 #[cfg(test)]
 pub(crate) mod fake {
-    //! A key-value store in memory that can be told to break its promises.
+    //! An in-memory key-value store with injectable bugs, for testing the checkers.
 
     use std::{
         collections::BTreeMap,
@@ -92,33 +95,33 @@ pub(crate) mod fake {
 
     use super::*;
 
-    /// What the fake does wrong.
+    /// The bug that the fake exhibits.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) enum Fault {
         #[default]
         None,
-        /// Acknowledges every hundredth put without doing it.
+        /// Acknowledges every hundredth put without applying it.
         DropsPuts,
-        /// Acknowledges every tenth delete without doing it.
+        /// Acknowledges every tenth delete without applying it.
         DropsDeletes,
-        /// Compares and swaps without comparing.
+        /// Applies every compare-and-swap without comparing.
         SwapsBlindly,
-        /// Hands out the same ids again and again.
+        /// Allocates duplicate ids.
         RepeatsIds,
-        /// Hands out the same timestamp twice.
+        /// Always returns the same timestamp.
         StopsTime,
-        /// Leaves keys out of scans.
+        /// Omits the first key of every scan.
         ScansBadly,
-        /// Answers no write, and does half of them.
+        /// Reports every write as indeterminate, and applies half of them.
         AnswersNothing,
-        /// Every twentieth get shows what was there before the last write.
+        /// Returns the previous value for every twentieth get.
         ReadsStale,
     }
 
     #[derive(Debug, Default)]
     struct State {
         data: BTreeMap<Bytes, Bytes>,
-        /// What was there before the last write.
+        /// The value of each key before its latest write.
         before: BTreeMap<Bytes, Option<Bytes>>,
         gets: u64,
         calls: u64,
@@ -157,7 +160,7 @@ pub(crate) mod fake {
                 };
             }
             if self.fault == Fault::AnswersNothing {
-                Err(Failure::Unknown("planted".into()))
+                Err(Failure::Unknown("injected failure".into()))
             } else {
                 Ok(())
             }

@@ -1,19 +1,20 @@
-//! Injects faults into real tinykv processes under load and checks every response.
+//! A Jepsen-style test harness that injects faults into real tinykv processes under load.
 //!
-//! One harness serves a cluster and a single store. Clients record each operation before they send it and again when they
-//! receive the response. The checkers of the crate `check` then verify these histories. A fault counts only after it was
-//! injected and the nodes serve again, so a run that did nothing does not pass.
+//! The harness tests both a cluster and a single store. Clients record the invocation and the
+//! completion of every operation. The checkers in the `check` crate then verify these histories. A
+//! fault is counted only after it was injected and the nodes have recovered, so a run that injected
+//! nothing does not pass.
 //!
-//! | part | modules |
+//! | area | modules |
 //! |---|---|
-//! | a run | [`run`], [`report`] |
+//! | test run | [`run`], [`report`] |
 //! | nodes | [`cluster`], [`process`], [`network`], [`disks`], [`disk`] |
-//! | faults | [`nemesis`] plans them; [`stage`], `members` and `one_store` inject them |
+//! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
 //! | clients | [`kv`], [`txns`], [`dial`], `connect` |
-//! | load | [`load`], [`txn_load`], [`direct`], [`askers`], [`probe`], [`values`] |
-//! | checks | [`history`], [`txn_history`], [`monitor`], [`verify`] |
+//! | workloads | [`load`], [`txn_load`], [`direct`], [`pollers`], [`probe`], [`values`] |
+//! | checkers | [`history`], [`txn_history`], [`monitor`], [`verify`] |
 //!
-//! The harness uses only the product's public API, and the product does not link this crate.
+//! The harness uses only tinykv's public API, and tinykv does not link this crate.
 #![forbid(unsafe_code)]
 
 pub mod askers;

@@ -1,13 +1,13 @@
-//! The raw load: many tasks that write and read the same few keys, and note it all in the history.
+//! The raw workload: concurrent tasks that read and write a small set of keys and record a history.
 //!
-//! Few keys are hot, so that operations overlap; the others are many enough to make several regions. Values are unique,
-//! so that a read says which write it saw. Every task belongs to one of several clients, which know of leaders what
-//! they have learned themselves.
+//! A few hot keys make operations overlap. The remaining keys are numerous enough to span several
+//! regions. Every written value is unique, so a read identifies the write it observed. The tasks
+//! are spread over several clients, each with its own region cache.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use check::history::{Action, Content as Held, Seen};
+use check::history::{Action, Content, Seen};
 use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
@@ -16,20 +16,20 @@ use crate::{
     monitor::Monitor,
 };
 
-/// Keys that most operations go to.
+/// The number of hot keys.
 const HOT_KEYS: u32 = 4;
 
-/// Keys altogether.
+/// The total number of keys.
 const KEYS: u32 = 64;
 
-/// The intensity and key distribution of a load.
+/// The request rate and key distribution of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
-    /// The longest pause between two operations.
+    /// The maximum think time between two operations.
     think_max: Duration,
-    /// The additional pause after a failure.
+    /// The additional delay after a failed operation.
     after_failure: Duration,
-    /// The pause between requests for an ID and a timestamp.
+    /// The interval between id and timestamp requests.
     scheduler_interval: Duration,
     /// Picks the key of an operation.
     draw_key: fn(&mut fastrand::Rng) -> Bytes,
@@ -56,7 +56,7 @@ impl Profile {
     pub const NONE: Profile =
         Profile { think_max: Duration::ZERO, after_failure: Duration::ZERO, ..Profile::CALM };
 
-    /// Pauses after an operation, or until all tasks are told to stop.
+    /// Sleeps for the think time after an operation. Returns early if the workload is stopped.
     pub(crate) async fn pause(
         &self,
         rng: &mut fastrand::Rng,
@@ -79,22 +79,22 @@ impl Profile {
     }
 }
 
-/// What the tasks of one load met.
+/// The failures that a workload's tasks encountered.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// Calls whose outcome stayed unknown.
+    /// The number of indeterminate calls.
     pub unanswered: u64,
-    /// Calls that were refused. Conflicts between transactions are none.
+    /// The number of rejected calls, excluding transaction conflicts.
     pub refused: u64,
-    /// The first refusals, for the report.
+    /// The first few distinct error messages, for the report.
     pub refusals: Vec<String>,
 }
 
-/// How many different refusals a tally keeps.
+/// The maximum number of distinct error messages in a tally.
 const REFUSALS_MAX: usize = 3;
 
 impl Tally {
-    /// Adds what another load met.
+    /// Merges another workload's tally into this one.
     pub fn add(&mut self, other: Tally) {
         self.unanswered += other.unanswered;
         self.refused += other.refused;
@@ -103,7 +103,7 @@ impl Tally {
         }
     }
 
-    /// Counts a failed call, unless the load was stopped in the meantime.
+    /// Counts a failed call, unless the workload has been stopped.
     pub(crate) fn take(&mut self, result: Answer<()>, stopped: &watch::Receiver<bool>) {
         let (count, why) = match result {
             _ if *stopped.borrow() => return,
@@ -122,7 +122,7 @@ impl Tally {
     }
 }
 
-/// Waits for `call`, or for the end of the load: then the outcome is unknown.
+/// Awaits `call`. If the workload is stopped first, the call is abandoned as indeterminate.
 async fn until_stopped<T>(
     stopped: &mut watch::Receiver<bool>,
     call: impl Future<Output = Answer<T>>,
@@ -130,11 +130,11 @@ async fn until_stopped<T>(
     tokio::select! {
         biased;
         answer = call => answer,
-        _ = stopped.wait_for(|stopped| *stopped) => Err(Failure::Unknown("the load was stopped".into())),
+        _ = stopped.wait_for(|stopped| *stopped) => Err(Failure::Unknown("the workload was stopped".into())),
     }
 }
 
-/// Requests timestamps and IDs until the load stops.
+/// Requests timestamps and ids until the workload stops.
 async fn poll_scheduler(
     kv: impl Kv,
     monitor: Monitor,
@@ -153,23 +153,23 @@ async fn poll_scheduler(
     tally
 }
 
-/// The key that is counted `number`. They spread over regions in the order of their numbers.
+/// Returns the key with the given number. Keys sort by number.
 pub fn key(number: u32) -> Bytes {
     format!("chaos/k/{:03}", number).into()
 }
 
-/// A hot key, or with probability of a half another one.
+/// Picks a hot key with probability 0.5, and otherwise a uniformly random key.
 pub fn draw_key(rng: &mut fastrand::Rng) -> Bytes {
-    // Hot keys lie in different regions.
+    // The hot keys are evenly spaced, so that they fall into different regions.
     if rng.bool() { hot_key(rng) } else { key(rng.u32(0..KEYS)) }
 }
 
-/// One of the hot keys.
+/// Picks a random hot key.
 pub fn hot_key(rng: &mut fastrand::Rng) -> Bytes {
     key(rng.u32(0..HOT_KEYS) * (KEYS / HOT_KEYS))
 }
 
-/// A running load.
+/// A running raw workload.
 #[derive(Debug)]
 pub struct RawLoad {
     stop: watch::Sender<bool>,
@@ -177,7 +177,8 @@ pub struct RawLoad {
 }
 
 impl RawLoad {
-    /// Starts `tasks_per_client` tasks for each of `clients`. `seed` decides what they do, not how it interleaves.
+    /// Starts `tasks_per_client` tasks for each client. `seed` determines the operations but not
+    /// their interleaving.
     pub fn start<K: Kv>(
         clients: &[K],
         tasks_per_client: u16,
@@ -215,12 +216,13 @@ impl RawLoad {
         RawLoad { stop, tasks }
     }
 
-    /// Stops it. Operations under way are abandoned and stay open. Returns what failed before.
+    /// Stops the workload and returns the failures up to this point. In-flight operations are
+    /// abandoned as indeterminate.
     pub async fn stop(mut self) -> Tally {
         self.stop.send_replace(true);
         let mut tally = Tally::default();
         while let Some(done) = self.tasks.join_next().await {
-            tally.add(done.expect("no task of the load panics"));
+            tally.add(done.expect("workload task panicked"));
         }
         tally
     }
@@ -253,7 +255,7 @@ impl<K: Kv> Task<K> {
         tally
     }
 
-    async fn read(&mut self, key: Bytes) -> Answer<Option<Held>> {
+    async fn read(&mut self, key: Bytes) -> Answer<Option<Content>> {
         let begun = self.recorder.begin(self.who, &key, Action::Read);
         match until_stopped(&mut self.stopped, self.kv.get(key)).await {
             Ok(found) => Ok(self.recorder.read(begun, found.as_deref())),
@@ -286,10 +288,10 @@ impl<K: Kv> Task<K> {
         answer
     }
 
-    /// Reads, and swaps what was read for a new value.
+    /// Reads the key, then does a compare-and-swap from that value to a new one.
     async fn swap(&mut self, key: Bytes) -> Answer<()> {
         let Some(expected) = self.read(key.clone()).await? else {
-            return Err(Failure::Unknown("damaged".into()));
+            return Err(Failure::Unknown("corrupt value".into()));
         };
         let new = self.recorder.new_value();
         let previous = expected.map(|value| Recorder::bytes(&key, value));
@@ -303,7 +305,7 @@ impl<K: Kv> Task<K> {
                 };
                 if swapped.done != (held == expected) {
                     self.recorder.report(format!(
-                        "a swap of {expected:?} for {new} says done: {}, and that {held:?} was there",
+                        "compare-and-swap from {expected:?} to {new} returned success={}, but the previous value was {held:?}",
                         swapped.done
                     ));
                 }
@@ -328,7 +330,8 @@ mod tests {
         verify::{Pending, read_back},
     };
 
-    /// Loads a fake with `fault` until much was done, reads everything, and asks the judges.
+    /// Runs 6,000 operations against a fake with `fault`, reads all keys back, and runs the
+    /// checkers.
     async fn judge(fault: Fault) -> (Recorder, Monitor, Judgement) {
         let kv = Fake::new(fault);
         let monitor = Monitor::default();
@@ -339,7 +342,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         load.stop().await;
-        // Scans are compared with gets only for keys whose writes are all settled.
+        // Scans are compared with gets only for keys that have no pending writes.
         let pending = if fault == Fault::ScansBadly { Pending::Final } else { Pending::MayApply };
         let last = read_back(&kv, &recorder, pending).await.unwrap();
         let judgement = recorder.judge(&last);

@@ -1,7 +1,9 @@
-//! `chaos`: injects faults into a cluster or a single store, and reports what it executed and found.
+//! The `chaos` binary. It injects faults into a cluster or a single store, and reports the faults
+//! and any violations.
 //!
-//! Exit code 0: everything was executed and nothing was broken, or the machine does not permit the scenario, which
-//! the report says. 1: something was broken, or not everything could be executed.
+//! The exit code is 0 if all requested faults were injected without a violation, or if the scenario
+//! was skipped because the machine does not support it. The exit code is 1 if there was a violation
+//! or the run was incomplete.
 #![forbid(unsafe_code)]
 
 use std::{
@@ -21,7 +23,8 @@ use chaos::{
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Injects faults into tinykv processes under load. The default is every fault against three stores and a scheduler.
+/// Inject faults into tinykv processes under load. By default, runs every nemesis against three
+/// stores and one scheduler.
 #[derive(Debug, Parser)]
 #[command(name = "chaos", max_term_width = 100)]
 struct Cli {
@@ -31,60 +34,61 @@ struct Cli {
     /// The number of faults in one-store mode.
     #[arg(long, default_value_t = 20, value_name = "N", requires = "one_store", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// The number of concurrent load tasks in one-store mode.
+    /// The number of concurrent workload tasks in one-store mode.
     #[arg(long, default_value_t = 8, value_name = "N", requires = "one_store")]
     writers: u16,
-    /// The value of storage.engine [default: the product's default].
+    /// The value of storage.engine [default: tinykv's default].
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
-    /// How many times stores are killed; everything else in proportion.
+    /// The number of store kills. The other faults scale in proportion.
     #[arg(long, default_value_t = 30, value_name = "N")]
     kills: u32,
-    /// In place of that, how many times the leading one of three schedulers is killed, stopped or cut off.
+    /// Instead of killing stores, run three scheduler members and kill, pause or partition their
+    /// leader this many times.
     #[arg(long, value_name = "N", conflicts_with_all = ["kills", "only", "older"])]
     losses: Option<u32>,
-    /// How many seconds after one loss the next one begins.
+    /// The number of seconds between scheduler leader faults.
     #[arg(long, default_value_t = 20, value_name = "S", requires = "losses")]
     every: u64,
-    /// Begin nothing after so many minutes. A run that has not executed all kills by then has not passed.
+    /// Start no new fault after this many minutes. The run fails if kills are still outstanding.
     #[arg(long, value_name = "M")]
     minutes: Option<u64>,
-    /// The product's executable [default: tinykv in the folder of this program].
+    /// The tinykv binary to test [default: tinykv in the same directory as this program].
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// An older version of the product: the cluster begins with it, and is upgraded and back under load, before anything
-    /// else happens.
+    /// An older tinykv binary. The cluster starts on it, and is upgraded, downgraded and upgraded
+    /// again under load before any other fault.
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
-    /// Only these nemeses, separated by commas [default: all].
+    /// Run only these nemeses, separated by commas [default: all].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<Nemesis>,
-    /// Repeats the decisions of a run.
+    /// The random seed for the fault plan and the workloads.
     #[arg(long, default_value_t = 1, value_name = "N")]
     seed: u64,
-    /// One more setting of all nodes; may be repeated.
+    /// An additional setting for all nodes. May be repeated.
     #[arg(long = "config", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// Where data and logs go [default: a temporary folder, kept if something was broken].
+    /// The directory for data and logs [default: a temporary directory, kept if the run fails].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// How the report is printed.
+    /// The output format of the report.
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
-    /// Write the report as JSON into this file as well.
+    /// Also write the report to this file as JSON.
     #[arg(long, value_name = "FILE")]
     report_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Output {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
-/// Where data and logs go.
+/// The directory for the nodes' data and logs.
 enum Scratch {
     Given(PathBuf),
     Temporary(tempfile::TempDir),
@@ -119,7 +123,7 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
-    binary.canonicalize().with_context(|| format!("no {}", binary.display()))
+    binary.canonicalize().with_context(|| format!("cannot find binary {}", binary.display()))
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -149,11 +153,11 @@ fn main() -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
     let run = run(asked, |event, planned| {
         eprintln!(
-            "at {:7} ms of {planned} nemeses: {} {}: {} ms, no write for {} ms, no timestamp for {} ms",
+            "{:7} ms: {} {} (one of {planned} faults): took {} ms, writes unavailable for {} ms, TSO unavailable for {} ms",
             event.at_ms, event.nemesis, event.whom, event.took_ms, event.gap_ms, event.pause_ms
         );
     });
-    // Dropping the run ends its processes and gives its disks back.
+    // Dropping the run future kills its processes and releases its loop devices.
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {

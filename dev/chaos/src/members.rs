@@ -1,6 +1,8 @@
-//! The members of the scheduler: how the one that leads is lost, how all are replaced, and how a store leaves.
+//! Nemeses for scheduler failover and membership changes: losing the scheduler leader, replacing
+//! all scheduler members, and decommissioning a store.
 //!
-//! Clients have nothing to do about any of it, so that a run of only these must show them no error.
+//! These faults must be transparent to clients, so a run with only these nemeses must produce no
+//! client errors.
 
 use std::time::Duration;
 
@@ -16,16 +18,18 @@ use crate::{
     stage::{STOPS_WITHIN, Stage},
 };
 
-/// How long a store may take to give all its regions away.
+/// How long a decommissioned store may take to move its regions away.
 const DRAINED_WITHIN: Duration = Duration::from_secs(90);
 
 impl Stage {
-    /// Takes the scheduler that leads away, in the way of `nemesis`, and gives it back a while after another one leads.
+    /// Kills, pauses or partitions the scheduler leader, depending on `nemesis`. Heals the fault
+    /// shortly after a new leader serves timestamps.
     pub(crate) async fn lose_leading_scheduler(
         &mut self,
         nemesis: Nemesis,
     ) -> anyhow::Result<String> {
-        // The first loss comes when the cluster has just begun, and of two members none can be missed.
+        // The first fault comes right after bootstrap, when a member may still be a learner. Two
+        // voters cannot tolerate a failure.
         self.all_schedulers_vote().await?;
         let leader = self.leading_scheduler().await?;
         match nemesis {
@@ -45,7 +49,7 @@ impl Stage {
             }
         }
         if !self.clock.answers_within(SERVES_WITHIN).await {
-            bail!("no scheduler gives timestamps for {SERVES_WITHIN:?} without {leader}");
+            bail!("TSO unavailable for {SERVES_WITHIN:?} after losing {leader}");
         }
         sleep(self.moment(200, 2000)).await;
         match nemesis {
@@ -56,7 +60,7 @@ impl Stage {
         Ok(leader.to_string())
     }
 
-    /// Waits until every scheduler is a member that votes.
+    /// Waits until every scheduler member is a voter.
     async fn all_schedulers_vote(&self) -> anyhow::Result<()> {
         let count = self.cluster.schedulers().len();
         let all_vote = until(async || {
@@ -64,7 +68,7 @@ impl Stage {
             let are_learning = !self.client.learning_members().await?.is_empty();
             Ok((members.len() == count && !are_learning).then_some(()))
         });
-        all_vote.await.context("a scheduler has no vote")
+        all_vote.await.context("not all scheduler members are voters")
     }
 
     async fn leading_scheduler(&self) -> anyhow::Result<NodeId> {
@@ -73,62 +77,63 @@ impl Stage {
             let leader = members.into_iter().find(|member| member.is_leader);
             Ok(leader.and_then(|leader| leader.client_urls.into_iter().next()))
         });
-        let url = leader.await.context("no scheduler leads")?;
+        let url = leader.await.context("no scheduler leader was elected")?;
         let schedulers = self.cluster.schedulers();
         let is_there = |node_id: &NodeId| url.ends_with(&self.cluster.node(*node_id).advertised);
-        schedulers.into_iter().find(is_there).with_context(|| format!("{url} is nobody's address"))
+        schedulers.into_iter().find(is_there).with_context(|| format!("scheduler leader URL {url} does not match any node"))
     }
 
-    /// Sends each scheduler away and has it come back without data, one after the other.
+    /// Replaces the scheduler members one at a time. Each is removed and then rejoins with an empty
+    /// data directory.
     pub(crate) async fn replace_schedulers(&mut self) -> anyhow::Result<String> {
         let schedulers = self.cluster.schedulers();
         for node_id in &schedulers {
             let url = format!("http://{}", self.cluster.node(*node_id).advertised);
             let members = self.client.members().await;
-            let members = members.map_err(|failure| anyhow!("who are the members? {failure}"))?;
+            let members = members.map_err(|failure| anyhow!("cannot list scheduler members: {failure}"))?;
             let member = members.into_iter().find(|member| member.client_urls.contains(&url));
-            let id = member.with_context(|| format!("{node_id} is no member"))?.id;
+            let id = member.with_context(|| format!("{node_id} is not a scheduler member"))?.id;
             let removed = self.client.remove_member(id).await;
-            removed.map_err(|failure| anyhow!("{node_id} can't be sent away: {failure}"))?;
+            removed.map_err(|failure| anyhow!("cannot remove scheduler member {node_id}: {failure}"))?;
             self.has_ended(*node_id, STOPS_WITHIN).await?;
             self.start(&[*node_id])?;
-            self.serves().await.with_context(|| format!("{node_id} was replaced"))?;
-            // The next one is missed only after this one has a vote.
-            self.all_schedulers_vote().await.with_context(|| format!("{node_id} was replaced"))?;
+            self.serves().await.with_context(|| format!("after replacing {node_id}"))?;
+            // Wait until the new member is a voter before removing the next one.
+            self.all_schedulers_vote().await.with_context(|| format!("after replacing {node_id}"))?;
         }
         Ok(format!("all {}", schedulers.len()))
     }
 
-    /// Has a store come, and sends another one away.
+    /// Adds the spare store and decommissions a random existing store.
     pub(crate) async fn drain_store(&mut self) -> anyhow::Result<String> {
         let leaver = self.any_store();
         let spare = self.cluster.nodes().iter().find(|node| !node.takes_part);
-        let spare = spare.context("there is no store that could come")?.node_id;
+        let spare = spare.context("no spare store is available")?.node_id;
         self.cluster.node_mut(spare).takes_part = true;
         self.start(&[spare])?;
-        self.serves().await.with_context(|| format!("{spare} came"))?;
+        self.serves().await.with_context(|| format!("after adding {spare}"))?;
         let leaving = self.direct.iter().find(|store| store.node_id == leaver);
-        let id = leaving.context("a store without a connection")?.id.to_string();
-        // It is refused until the new one has said how much room it has.
+        let id = leaving.context("no direct connection to the store to decommission")?.id.to_string();
+        // The scheduler rejects the removal until the new store has reported its free space.
         let cluster = &self.cluster;
         until(async || {
             let asked = cluster.ask(&["stores", "remove", &id]).map(Some);
             asked.map_err(|error| Failure::Refused(format!("{error:#}")))
         })
         .await
-        .with_context(|| format!("{leaver} can't be sent away"))?;
+        .with_context(|| format!("cannot decommission {leaver}"))?;
         self.has_ended(leaver, DRAINED_WITHIN).await?;
         self.cluster.node_mut(leaver).takes_part = false;
         self.direct = dial_stores(&self.cluster, &self.client).await?;
         replicated(&self.client, &self.regions).await?;
-        Ok(format!("{leaver}, for {spare}"))
+        Ok(format!("{leaver}, replaced by {spare}"))
     }
 
-    /// Waits for the end of a node that was sent away, and removes its data, which are of no use any more.
+    /// Waits for a removed node to exit with an error status, then deletes its obsolete data.
     async fn has_ended(&mut self, node_id: NodeId, within: Duration) -> anyhow::Result<()> {
         let status = self.cluster.process(node_id)?.ended(within).await?;
-        let status = status.with_context(|| format!("{node_id} still runs after {within:?}"))?;
-        ensure!(!status.success(), "{node_id} does not say that it was sent away: {status}");
+        let status = status.with_context(|| format!("{node_id} did not exit within {within:?} of its removal"))?;
+        ensure!(!status.success(), "{node_id} should exit with an error after its removal, but exited with {status}");
         self.cluster.forget(node_id);
         self.cluster.wipe(node_id)
     }

@@ -1,7 +1,8 @@
-//! Checks that run while the load runs, and the violations that they find.
+//! Online checks that run during the workload, and the violations that they report.
 //!
-//! The scheduler must issue each ID and each timestamp once. A timestamp must exceed every timestamp that was returned
-//! before it was requested. These guarantees span restarts and leader changes, so one [`Monitor`] serves a whole run.
+//! The scheduler must issue each id and each timestamp only once. A timestamp must exceed every
+//! timestamp that was returned before it was requested. These guarantees span restarts and leader
+//! changes, so one [`Monitor`] serves a whole run.
 
 use std::{
     collections::HashSet,
@@ -13,34 +14,34 @@ use bytes::Bytes;
 
 use crate::kv::Answer;
 
-/// A violation that is visible without searching a history.
+/// A violation that can be detected without analysing a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
     /// A key holds bytes that no client wrote.
     Corrupt {
-        /// The key.
+        /// The key with the corrupt value.
         key: Bytes,
         /// The length of the value.
         len: usize,
     },
-    /// The scheduler handed out an id twice.
+    /// The scheduler allocated the same id twice.
     IdTwice {
-        /// The id.
+        /// The duplicate id.
         id: u64,
     },
-    /// The scheduler handed out a timestamp twice.
+    /// The scheduler issued the same timestamp twice.
     TimestampTwice {
-        /// The timestamp.
+        /// The duplicate timestamp.
         timestamp: u64,
     },
-    /// A timestamp is not above one that was handed out before it was asked for.
+    /// A timestamp is not greater than one that was returned before it was requested.
     TimeWentBack {
-        /// The earlier one.
+        /// The highest timestamp returned before the request.
         before: u64,
-        /// The later one.
+        /// The timestamp that the request returned.
         after: u64,
     },
-    /// The process did something else that it must not do.
+    /// Any other violation, with a description.
     Misbehaved(String),
 }
 
@@ -48,19 +49,19 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Violation::Corrupt { key, len } => write!(f, "corrupt value of {len} bytes at {key:?}"),
-            Violation::IdTwice { id } => write!(f, "id {id} was handed out twice"),
+            Violation::IdTwice { id } => write!(f, "id {id} was allocated twice"),
             Violation::TimestampTwice { timestamp } => {
-                write!(f, "timestamp {timestamp} was handed out twice")
+                write!(f, "timestamp {timestamp} was issued twice")
             }
             Violation::TimeWentBack { before, after } => {
-                write!(f, "timestamp went back: {after} was handed out after {before}")
+                write!(f, "timestamp regression: {after} was issued after {before}")
             }
             Violation::Misbehaved(what) => f.write_str(what),
         }
     }
 }
 
-/// Collects violations and checks IDs and timestamps. Clones share their state.
+/// Collects violations and checks ids and timestamps. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Monitor {
     violations: Arc<Mutex<Vec<Violation>>>,
@@ -70,17 +71,17 @@ pub struct Monitor {
 impl Monitor {
     /// Records a violation.
     pub fn report(&self, violation: Violation) {
-        self.violations.lock().expect("the lock is not poisoned").push(violation);
+        self.violations.lock().expect("mutex poisoned").push(violation);
     }
 
     /// Returns the violations recorded so far.
     pub fn violations(&self) -> Vec<Violation> {
-        self.violations.lock().expect("the lock is not poisoned").clone()
+        self.violations.lock().expect("mutex poisoned").clone()
     }
 
-    /// Locks the issued IDs and timestamps. Do not hold the guard across an `.await`.
+    /// Locks the record of issued ids and timestamps. Do not hold the guard across an `.await`.
     pub fn oracle(&self) -> MutexGuard<'_, Oracle> {
-        self.oracle.lock().expect("the lock is not poisoned")
+        self.oracle.lock().expect("mutex poisoned")
     }
 
     /// Awaits a timestamp and checks it against all earlier ones.
@@ -94,7 +95,7 @@ impl Monitor {
         Ok(timestamp)
     }
 
-    /// Awaits an ID and checks that it is new.
+    /// Awaits an id and checks that it is unique.
     pub(crate) async fn id(&self, request: impl Future<Output = Answer<u64>>) -> Answer<u64> {
         let id = request.await?;
         self.oracle().id(id).unwrap_or_else(|found| self.report(found));
@@ -102,7 +103,7 @@ impl Monitor {
     }
 }
 
-/// Every id and timestamp that were handed out in one run.
+/// The ids and timestamps that the scheduler issued during one run.
 #[derive(Debug, Default)]
 pub struct Oracle {
     ids: HashSet<u64>,
@@ -111,23 +112,23 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// Takes an id that was handed out.
+    /// Records an allocated id.
     ///
     /// # Errors
-    /// It was handed out before.
+    /// Returns a violation if the id was allocated before.
     pub fn id(&mut self, id: u64) -> Result<(), Violation> {
         if self.ids.insert(id) { Ok(()) } else { Err(Violation::IdTwice { id }) }
     }
 
-    /// The highest timestamp so far: whoever asks from now on must get one above it.
+    /// Returns the highest timestamp so far. Every later request must return a greater one.
     pub fn latest_timestamp(&self) -> u64 {
         self.latest_timestamp
     }
 
-    /// Takes a timestamp. `before` was the highest one before it was asked for.
+    /// Records an issued timestamp. `before` is the highest timestamp at the time of the request.
     ///
     /// # Errors
-    /// It is not above that, or was handed out before.
+    /// Returns a violation if `timestamp` is not greater than `before` or was issued before.
     pub fn timestamp(&mut self, before: u64, timestamp: u64) -> Result<(), Violation> {
         if timestamp <= before {
             return Err(Violation::TimeWentBack { before, after: timestamp });
@@ -139,12 +140,12 @@ impl Oracle {
         Ok(())
     }
 
-    /// How many ids were taken.
+    /// Returns the number of recorded ids.
     pub fn ids(&self) -> usize {
         self.ids.len()
     }
 
-    /// How many timestamps were taken.
+    /// Returns the number of recorded timestamps.
     pub fn timestamps(&self) -> usize {
         self.timestamps.len()
     }

@@ -1,83 +1,85 @@
-//! Which faults there are, and in which order a run has them.
+//! The available nemeses, and the random plans that order them within a run.
 
 use crate::cluster::NodeId;
 
-/// A fault, or a group of them.
+/// A type of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Nemesis {
-    /// kill -9 of the store that leads the probe's region.
+    /// Kills the store that leads the probe's region with SIGKILL.
     KillLeader,
-    /// kill -9 of a store.
+    /// Kills a random store with SIGKILL.
     KillOne,
-    /// kill -9 of all stores at once.
+    /// Kills all stores simultaneously with SIGKILL.
     KillAll,
-    /// SIGSTOP and SIGCONT of a store.
+    /// Pauses a random store with SIGSTOP, then resumes it.
     Pause,
-    /// SIGSTOP and SIGCONT of the store that leads the probe's region.
+    /// Pauses the store that leads the probe's region with SIGSTOP, then resumes it.
     PauseLeader,
-    /// kill -9 of the scheduler, with all its members: the stores must serve on.
+    /// Kills all scheduler members with SIGKILL. The stores must keep serving requests.
     KillScheduler,
-    /// SIGTERM and a start, one store after the other.
+    /// Restarts the stores one at a time with SIGTERM.
     RollingRestart,
-    /// Links between nodes are cut, in both directions or in one, or are slow.
+    /// Partitions the network in one or both directions, or adds latency between the stores.
     Partition,
-    /// A store dies, and its disk forgets what was not synced.
+    /// Kills a store and discards its disk's unsynced writes.
     PowerCut,
-    /// All stores die, and all disks forget what was not synced.
+    /// Kills all stores and discards their disks' unsynced writes.
     PowerCutAll,
-    /// A store's disk fails every write and sync: it must stop.
+    /// Fails every write and fsync on a store's disk. The store must exit.
     SyncFailure,
-    /// A store's disk is full for a while.
+    /// Temporarily fills a store's disk.
     DiskFull,
-    /// kill -9 of the scheduler that leads; another one must, before it comes back.
+    /// Kills the scheduler leader with SIGKILL, and restarts it after a failover.
     KillLeadingScheduler,
-    /// SIGSTOP of the scheduler that leads, and SIGCONT after another one does.
+    /// Pauses the scheduler leader with SIGSTOP, and resumes it after a failover.
     PauseLeadingScheduler,
-    /// Nobody hears the scheduler that leads, and it hears nobody, until after another one does.
+    /// Isolates the scheduler leader from all nodes and clients, and heals the partition after a
+    /// failover.
     CutLeadingScheduler,
-    /// Each scheduler is sent away and comes back without data, one after the other.
+    /// Removes each scheduler member in turn and rejoins it with an empty data directory.
     ReplaceSchedulers,
-    /// A store comes, and another one is sent away: its regions move.
+    /// Adds a store and decommissions another one, which moves its regions.
     DrainStore,
-    /// All nodes get the newer version, one after the other.
+    /// Performs a rolling upgrade of all nodes.
     Upgrade,
-    /// All nodes get the older version back, one after the other.
+    /// Performs a rolling downgrade of all nodes.
     Downgrade,
-    /// The cluster gets the newest feature level: the older version is refused from then on.
+    /// Raises the cluster's feature level. The older version must fail to start afterwards.
     RaiseLevel,
-    /// kill -9 of the only store under load.
+    /// Kills the only store with SIGKILL under load.
     KillUnderLoad,
-    /// kill -9 of the only store under load, and again while it recovers.
+    /// Kills the only store with SIGKILL under load, and again during its recovery.
     KillDuringStartup,
-    /// SIGSTOP and SIGCONT of the only store.
+    /// Pauses the only store with SIGSTOP, then resumes it.
     PauseUnderLoad,
-    /// A power cut while the only store runs under load. The store must exit.
+    /// Cuts the power while the only store is under load. The store must exit.
     PowerCutUnderLoad,
-    /// A power cut right after the last response.
+    /// Cuts the power right after the workload's last response.
     PowerCutAfterLoad,
-    /// One of the two power cuts above, and another while the store recovers.
+    /// Cuts the power under or after load, and again during the store's recovery.
     PowerCutDuringStartup,
-    /// The only store's disk has too little free space for writes.
+    /// Leaves too little free space on the only store's disk for writes.
     DiskNearlyFull,
-    /// The only store's disk has no free space.
+    /// Leaves no free space on the only store's disk.
     DiskCompletelyFull,
 }
 
 /// A group of faults for the one-store mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
-    /// kill -9 under load and during startup. The page cache survives, so this tests recovery but not durability.
+    /// Kill the store with SIGKILL under load and during startup. The page cache survives, so this
+    /// tests recovery but not durability.
     Kill,
-    /// SIGSTOP for seconds under load.
+    /// Pause the store with SIGSTOP for a few seconds under load.
     Pause,
-    /// The file system drops all data that was not fsynced. Needs root and loop devices.
+    /// Drop all data that was not fsynced. Needs root and loop devices.
     PowerCut,
-    /// The disk fills up. Needs root and loop devices.
+    /// Fill the store's disk. Needs root and loop devices.
     DiskFull,
 }
 
 impl Scenario {
-    /// The faults that the scenario cycles through.
+    /// Returns the faults that the scenario cycles through.
     pub fn nemeses(self) -> &'static [Nemesis] {
         use Nemesis as N;
         match self {
@@ -108,21 +110,21 @@ impl Scenario {
 }
 
 impl Nemesis {
-    /// What happens to a cluster that begins with an older version, in this order.
+    /// The upgrade sequence for a cluster that starts on an older version.
     pub const UPGRADE: [Nemesis; 4] =
         [Nemesis::Upgrade, Nemesis::Downgrade, Nemesis::Upgrade, Nemesis::RaiseLevel];
 
-    /// What happens to a scheduler of several members, again and again.
+    /// The faults that force a scheduler leader failover.
     pub const LOSSES: [Nemesis; 3] = [
         Nemesis::KillLeadingScheduler,
         Nemesis::PauseLeadingScheduler,
         Nemesis::CutLeadingScheduler,
     ];
 
-    /// How members come and go: once, after that.
+    /// The membership changes that run once, after the scheduler leader faults.
     pub const CHANGES: [Nemesis; 2] = [Nemesis::ReplaceSchedulers, Nemesis::DrainStore];
 
-    /// Both.
+    /// All nemeses of a scheduler failover run: the leader faults and the membership changes.
     pub const OF_SCHEDULERS: [Nemesis; 5] = [
         Nemesis::KillLeadingScheduler,
         Nemesis::PauseLeadingScheduler,
@@ -131,7 +133,7 @@ impl Nemesis {
         Nemesis::DrainStore,
     ];
 
-    /// All faults of a cluster with one scheduler.
+    /// All nemeses for a cluster with a single scheduler member.
     pub const ALL: [Nemesis; 12] = [
         Nemesis::KillLeader,
         Nemesis::KillOne,
@@ -147,7 +149,7 @@ impl Nemesis {
         Nemesis::DiskFull,
     ];
 
-    /// Its name on the command line and in reports.
+    /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
             Nemesis::KillLeader => "kill-leader",
@@ -181,22 +183,23 @@ impl Nemesis {
         }
     }
 
-    /// The number of faults that it injects. A fault during startup follows a first fault that forces a recovery.
+    /// Returns the number of faults that this nemesis injects. A fault during startup follows a
+    /// first fault that forces a recovery.
     pub fn rounds(self) -> u32 {
         1 + u32::from(matches!(self, Nemesis::KillDuringStartup | Nemesis::PowerCutDuringStartup))
     }
 
-    /// Whether it counts as a kill -9 of stores.
+    /// Returns true if this nemesis counts towards the requested number of store kills.
     pub fn is_kill(self) -> bool {
         matches!(self, Nemesis::KillLeader | Nemesis::KillOne | Nemesis::KillAll)
     }
 
-    /// Whether the scheduler that leads is lost.
+    /// Returns true if this nemesis forces a scheduler leader failover.
     pub fn is_loss(self) -> bool {
         Nemesis::LOSSES.contains(&self)
     }
 
-    /// Whether it needs a disk of its own for each store.
+    /// Returns true if this nemesis needs a loop disk for each store.
     pub fn needs_disks(self) -> bool {
         matches!(
             self,
@@ -204,10 +207,10 @@ impl Nemesis {
         ) || [Scenario::PowerCut, Scenario::DiskFull].iter().any(|s| s.nemeses().contains(&self))
     }
 
-    /// How many of it come with so many kills.
+    /// Returns how often this nemesis occurs in a plan with `kills` store kills.
     fn count(self, kills: u32) -> u32 {
         match self {
-            // What the two others leave.
+            // Leader kills make up the rest of the requested kills.
             Nemesis::KillLeader => {
                 kills - Nemesis::KillOne.count(kills) - Nemesis::KillAll.count(kills)
             }
@@ -219,7 +222,7 @@ impl Nemesis {
             Nemesis::PowerCut => kills.div_ceil(8),
             Nemesis::PowerCutAll => kills.div_ceil(30),
             Nemesis::SyncFailure | Nemesis::DiskFull => kills.div_ceil(6),
-            // They have plans of their own.
+            // The remaining nemeses are planned separately.
             _ => 0,
         }
     }
@@ -233,12 +236,14 @@ impl std::str::FromStr for Nemesis {
         Nemesis::ALL
             .into_iter()
             .find(|nemesis| nemesis.name() == name)
-            .ok_or_else(|| format!("one of {}", names.join(", ")))
+            .ok_or_else(|| format!("expected one of {}", names.join(", ")))
     }
 }
 
-/// The nemeses of a run with so many kills, in a random order. With `only`, nothing else; kills are then spread over
-/// those kills that are in it.
+/// Returns a shuffled plan with `kills` store kills and a proportional number of other faults.
+///
+/// If `only` is not empty, the plan contains only those nemeses. The kills are then distributed
+/// over the selected kill nemeses.
 pub fn plan(kills: u32, only: &[Nemesis], rng: &mut fastrand::Rng) -> Vec<Nemesis> {
     let chosen = |nemesis: &Nemesis| only.is_empty() || only.contains(nemesis);
     let mut plan = Vec::new();
@@ -254,8 +259,8 @@ pub fn plan(kills: u32, only: &[Nemesis], rng: &mut fastrand::Rng) -> Vec<Nemesi
     plan
 }
 
-/// The nemeses of a run in which the scheduler that leads is lost so many times, in a random order, and members come
-/// and go at the end.
+/// Returns a plan with `losses` scheduler leader faults in random order, followed by the membership
+/// changes.
 pub fn plan_losses(losses: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
     let mut plan: Vec<Nemesis> =
         Nemesis::LOSSES.into_iter().cycle().take(losses as usize).collect();
@@ -264,24 +269,29 @@ pub fn plan_losses(losses: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
     plan
 }
 
-/// Links that are cut, each in one direction, and what to call it.
+/// A network fault, as a set of directed links to cut or slow down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
-    /// In words.
+    /// A description for the report.
     pub name: String,
-    /// From whom to whom nothing passes.
+    /// The affected links, as `(from, to)` pairs.
     pub links: Vec<(NodeId, NodeId)>,
-    /// Nothing passes, or it passes late.
+    /// If true, the links are delayed instead of cut.
     pub is_slow: bool,
 }
 
-/// Links that cut `center` off from all of `others`, in both directions.
+/// Returns the links that isolate `center` from all of `others` in both directions.
 pub fn apart(center: NodeId, others: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     others.iter().flat_map(|other| [(*other, center), (center, *other)]).collect()
 }
 
-/// A partition of `stores` around `center`: it is cut off from the others, in one direction or both, with or without
-/// the schedulers, or from one other store only; or everything is slow.
+/// Picks a random network fault around the store `center`.
+///
+/// The fault is one of:
+/// - `center` is isolated from the other stores, and optionally from the schedulers too.
+/// - `center` loses only its inbound or only its outbound links to the other stores.
+/// - `center` is partitioned from one other store.
+/// - All links between stores are delayed.
 pub fn partition(
     center: NodeId,
     stores: &[NodeId],
@@ -293,15 +303,15 @@ pub fn partition(
     let to = |others: &[NodeId]| others.iter().map(|other| (center, *other)).collect::<Vec<_>>();
     let and_scheduler = [&others[..], schedulers].concat();
     let (name, links) = match rng.u32(0..6) {
-        0 => (format!("{center} alone"), apart(center, &others)),
-        1 => (format!("{center} alone, without scheduler"), apart(center, &and_scheduler)),
-        2 => (format!("{center} hears nobody"), from(&others)),
-        3 => (format!("nobody hears {center}"), to(&others)),
-        4 => (format!("{center} and {} apart", others[0]), apart(center, &others[..1])),
+        0 => (format!("{center} isolated from stores"), apart(center, &others)),
+        1 => (format!("{center} isolated from stores and schedulers"), apart(center, &and_scheduler)),
+        2 => (format!("{center} inbound links cut"), from(&others)),
+        3 => (format!("{center} outbound links cut"), to(&others)),
+        4 => (format!("{center} partitioned from {}", others[0]), apart(center, &others[..1])),
         _ => {
             let all = stores.iter().flat_map(|from| stores.iter().map(move |to| (*from, *to)));
             let links = all.filter(|(from, to)| from != to).collect();
-            return Partition { name: "all slow".to_owned(), links, is_slow: true };
+            return Partition { name: "all store links delayed".to_owned(), links, is_slow: true };
         }
     };
     Partition { name, links, is_slow: false }

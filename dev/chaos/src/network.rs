@@ -1,10 +1,11 @@
-//! The network between the nodes: every advertised address is a proxy of ours, which can hold back what passes.
+//! TCP proxies that inject partitions and latency. Each node's advertised address is a proxy.
 //!
-//! Each connection goes from somebody to a node. Who dialled is found out from the kernel's table of connections and
-//! the open files of our processes, so that every pair of nodes has a link of its own in each direction. A cut link
-//! holds bytes back and delivers them when it heals, as TCP does over a cut of seconds; what is new hangs as well.
+//! A proxy identifies the source node of a connection by matching the kernel's TCP table against
+//! the open file descriptors of the node processes. This gives each pair of nodes a separate link
+//! in each direction. A cut link stalls data and delivers it when the link heals, as TCP does
+//! during a short partition. New connections also stall.
 //!
-//! Invariant: bytes are never lost, changed or reordered within a connection.
+//! Data within a connection is never lost, modified or reordered.
 
 use std::{
     collections::BTreeMap,
@@ -26,21 +27,21 @@ use tokio::{
 
 use crate::cluster::{Cluster, NodeId};
 
-/// What a link does, in one direction.
+/// The state of a link in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flow {
-    /// It passes on.
+    /// Forwards data immediately.
     #[default]
     Open,
-    /// It holds back.
+    /// Stalls data until the link heals.
     Cut,
-    /// It passes on each piece after this time.
+    /// Delays each forwarded read by this duration.
     Slow(Duration),
 }
 
 type Links = BTreeMap<(NodeId, NodeId), Flow>;
 
-/// The proxies. They end when this is dropped.
+/// The proxies of a cluster. Dropping this value stops them.
 #[derive(Debug)]
 pub struct Network {
     links: watch::Sender<Links>,
@@ -48,14 +49,14 @@ pub struct Network {
     _listeners: JoinSet<()>,
 }
 
-/// Bytes that are read at once.
+/// The size of a proxy's read buffer in bytes.
 const PIECE: usize = 64 << 10;
 
 impl Network {
-    /// Listens at every advertised address of `cluster`.
+    /// Starts a proxy on the advertised address of every node in `cluster`.
     ///
     /// # Errors
-    /// An address is taken.
+    /// Returns an error if an address cannot be bound.
     pub async fn start(cluster: &Cluster) -> anyhow::Result<Network> {
         let (links, seen) = watch::channel(Links::new());
         let processes = Arc::new(Mutex::new(Vec::new()));
@@ -64,7 +65,7 @@ impl Network {
         for node in cluster.nodes().iter().filter(|_| !cluster.is_one_store()) {
             let listener = TcpListener::bind(&node.advertised)
                 .await
-                .with_context(|| format!("cannot listen at {}", node.advertised))?;
+                .with_context(|| format!("cannot listen on {}", node.advertised))?;
             let door = Door {
                 to: node.node_id,
                 addr: node.addr.clone(),
@@ -76,25 +77,26 @@ impl Network {
         Ok(Network { links, processes, _listeners: listeners })
     }
 
-    /// Says which processes are whose, after starts.
+    /// Updates the process ids used to identify the source of a connection. Must be called after
+    /// starting a node.
     pub fn know(&self, cluster: &Cluster) {
-        *self.processes.lock().expect("nobody panics with it") = cluster.ids();
+        *self.processes.lock().expect("mutex poisoned") = cluster.ids();
     }
 
-    /// Sets one direction of a link.
+    /// Sets the state of the link from `from` to `to`.
     pub fn set(&self, from: NodeId, to: NodeId, flow: Flow) {
         self.links.send_modify(|links| {
             links.insert((from, to), flow);
         });
     }
 
-    /// All links are open again.
+    /// Restores all links.
     pub fn heal(&self) {
         self.links.send_modify(Links::clear);
     }
 }
 
-/// The proxy of one node.
+/// The proxy in front of one node.
 #[derive(Clone)]
 struct Door {
     to: NodeId,
@@ -113,17 +115,17 @@ impl Door {
                         connections.spawn(self.clone().connect(stream, peer));
                     }
                 }
-                // Reaps what is over.
+                // Reap finished connection tasks.
                 Some(_) = connections.join_next() => {}
             }
         }
     }
 
     async fn connect(mut self, near: TcpStream, peer: SocketAddr) {
-        let processes = self.processes.lock().expect("nobody panics with it").clone();
+        let processes = self.processes.lock().expect("mutex poisoned").clone();
         let from = dialled_by(peer.port(), &processes).unwrap_or(NodeId::Client);
         pass(&mut self.links, from, self.to).await;
-        // Refused: so is this one, by closing it.
+        // If the node refuses the connection, close the incoming connection too.
         let Ok(far) = TcpStream::connect(&self.addr).await else { return };
         let _ = (near.set_nodelay(true), far.set_nodelay(true));
         let (near_read, near_write) = near.into_split();
@@ -131,7 +133,7 @@ impl Door {
         let mut halves = JoinSet::new();
         halves.spawn(pump(near_read, far_write, self.links.clone(), from, self.to));
         halves.spawn(pump(far_read, near_write, self.links, self.to, from));
-        // An end in order passes from one half to the other; an error ends both.
+        // A clean EOF closes only one direction. An error closes both.
         while let Some(Ok(Ok(()))) = halves.join_next().await {}
     }
 }
@@ -154,18 +156,18 @@ async fn pump(
     }
 }
 
-/// Returns when the link lets something pass.
+/// Waits until the link from `from` to `to` lets data through.
 async fn pass(links: &mut watch::Receiver<Links>, from: NodeId, to: NodeId) {
     let flow = |links: &Links| links.get(&(from, to)).copied().unwrap_or_default();
     let now = flow(&links.borrow());
     if let Flow::Slow(delay) = now {
         tokio::time::sleep(delay).await;
     }
-    // The network is gone: so is everything.
+    // This fails only if the `Network` was dropped, which also aborts this task.
     let _ = links.wait_for(|links| flow(links) != Flow::Cut).await;
 }
 
-/// Which of `processes` has a connection from local port `port`.
+/// Returns the node whose process owns the socket with the local port `port`.
 fn dialled_by(port: u16, processes: &[(NodeId, u32)]) -> Option<NodeId> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let socket = format!("socket:[{}]", inode_of(&table, port)?);
@@ -178,12 +180,14 @@ fn dialled_by(port: u16, processes: &[(NodeId, u32)]) -> Option<NodeId> {
     processes.iter().find(|(_, pid)| has_it(*pid)).map(|(node_id, _)| *node_id)
 }
 
-/// The inode of the socket with local port `port` on the loopback address, of `/proc/net/tcp`.
+/// Finds the inode of the loopback socket with the local port `port`. `table` is the contents of
+/// `/proc/net/tcp`.
 fn inode_of(table: &str, port: u16) -> Option<u64> {
     let local = format!("0100007F:{port:04X}");
     table.lines().skip(1).find_map(|line| {
         let mut columns = line.split_whitespace();
-        // Number, local address, remote address, state, queues, timer, retransmits, user, time-out, inode.
+        // The columns are: slot, local address, remote address, state, queues, timer, retransmits,
+        // uid, timeout, inode.
         let is_it = columns.nth(1)? == local;
         let inode = columns.nth(7)?.parse().ok()?;
         (is_it && inode != 0).then_some(inode)
@@ -194,7 +198,8 @@ fn inode_of(table: &str, port: u16) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// A proxy before a server that answers with what it gets. Returns the address to dial, and the links.
+    /// Starts an echo server behind a proxy. Returns the proxy's address, its link states and its
+    /// tasks.
     async fn echo() -> (SocketAddr, watch::Sender<Links>, JoinSet<()>) {
         let mut tasks = JoinSet::new();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -209,7 +214,7 @@ mod tests {
         let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dialled = door.local_addr().unwrap();
         let (links, seen) = watch::channel(Links::new());
-        // This process counts as a store.
+        // Register the test process as store 2, so that its connections use that store's links.
         let processes = Arc::new(Mutex::new(vec![(NodeId::Store(2), std::process::id())]));
         let proxy = Door { to: NodeId::Store(1), addr, links: seen, processes };
         tasks.spawn(proxy.serve(door));
@@ -240,12 +245,13 @@ mod tests {
                 links.insert((NodeId::Store(from), NodeId::Store(to)), Flow::Cut);
             });
             stream.write_all(b"late").await.unwrap();
-            // Much passes elsewhere meanwhile.
+            // Run round trips through another proxy, which gives the data time to leak through the
+            // cut link.
             for _ in 0..50 {
                 say(&mut other, *b"tick").await;
             }
             let early = stream.try_read(&mut [0; 4]).map_err(|error| error.kind());
-            assert_eq!(early, Err(std::io::ErrorKind::WouldBlock), "passed from {from} to {to}");
+            assert_eq!(early, Err(std::io::ErrorKind::WouldBlock), "data crossed the cut link from {from} to {to}");
             links.send_modify(Links::clear);
             hear(&mut stream, *b"late").await;
         }

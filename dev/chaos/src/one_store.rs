@@ -1,7 +1,8 @@
-//! Faults against a single process that runs the scheduler and the only store.
+//! Nemeses for a single process that runs the scheduler and the only store.
 //!
-//! No replica can mask a loss here, and every fault also hits the scheduler. After each crash the harness reads all keys
-//! back before it resumes the load, so that new writes cannot hide a lost one.
+//! No replica can mask data loss here, and every fault also hits the scheduler. After each crash,
+//! the harness reads all keys back before it resumes the workload, so that new writes cannot hide a
+//! lost one.
 
 use std::time::Duration;
 
@@ -27,10 +28,12 @@ const STORE: NodeId = NodeId::Store(1);
 /// How soon writes must succeed after SIGCONT, or after disk space is freed.
 const WRITABLE_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long the load continues after a power cut. The store must detect the failure from these writes.
+/// How long the workload continues after a power cut. The store must detect the disk failure from
+/// these writes.
 const LOAD_AFTER_CUT: Duration = Duration::from_millis(200);
 
-/// A full disk must reject one of this many large puts. Preallocated WAL space may absorb the first ones.
+/// The maximum number of large puts before a full disk must reject one. Preallocated WAL space may
+/// absorb the first ones.
 const FILL_PUTS_MAX: u32 = 4096;
 
 /// The number of keys with large values.
@@ -50,7 +53,7 @@ impl Stage {
         loop {
             self.start_partway().await?;
             self.crash().await?;
-            // Sometimes the recovery from an interrupted recovery is interrupted too.
+            // With probability 0.25, also interrupt the next recovery.
             if self.rng.u32(0..4) != 0 {
                 return self.restart().await;
             }
@@ -105,16 +108,18 @@ impl Stage {
         self.disks()?.remount(STORE)
     }
 
-    /// No response is ignored here, so even the last acknowledged write must survive.
+    /// Stops the workload, then cuts the power. No response is ignored here, so even the last
+    /// acknowledged write must survive.
     async fn cut_power_without_load(&mut self) -> anyhow::Result<()> {
         self.stop_load().await;
         self.disks()?.cut_power(STORE)?;
-        // An idle store may not touch the disk for a long time.
+        // Kill the store, because an idle store may not notice the disk failure for a long time.
         self.cluster.kill(&[STORE])?;
         self.disks()?.remount(STORE)
     }
 
-    /// The store must reject writes with its own error code, serve reads, and accept writes again once space is freed.
+    /// Nearly fills the disk. The store must reject writes with the disk-full error code, keep
+    /// serving reads, and accept writes again once space is freed.
     pub(crate) async fn disk_nearly_full(&mut self) -> anyhow::Result<String> {
         let failure = self.fill_disk(false).await?;
         let is_disk_full = matches!(&failure, Failure::Refused(why) if why.contains(DISK_FULL));
@@ -131,7 +136,7 @@ impl Stage {
         self.restart_after_full_disk().await
     }
 
-    /// The store may exit, but it must keep every acknowledged write.
+    /// Fills the disk completely. The store may exit, but it must keep every acknowledged write.
     pub(crate) async fn disk_completely_full(&mut self) -> anyhow::Result<String> {
         self.fill_disk(true).await?;
         let exit = self.cluster.process(STORE)?.ended(Duration::from_secs(1)).await?;
@@ -181,7 +186,7 @@ impl Stage {
         Ok(description)
     }
 
-    /// Kills the store, which must not have exited on its own, and then stops the load.
+    /// Kills the store and then stops the workload. Fails if the store had already exited.
     pub(crate) async fn crash(&mut self) -> anyhow::Result<()> {
         let exited = self.cluster.ended_by_themselves().await?;
         ensure!(exited.is_empty(), "{}", exited.join("\n"));
@@ -192,7 +197,7 @@ impl Stage {
 
     /// Starts the store and returns at a random time during its startup or shortly after it.
     async fn start_partway(&mut self) -> anyhow::Result<()> {
-        let last = Duration::from_millis(*self.starts.last().context("the store never started")?);
+        let last = Duration::from_millis(*self.starts.last().context("no earlier startup time was recorded")?);
         self.start(&[STORE])?;
         sleep(last.mul_f64(self.rng.f64() * 1.3)).await;
         Ok(())
@@ -202,13 +207,13 @@ impl Stage {
     pub(crate) async fn recover(&mut self) -> anyhow::Result<()> {
         self.start(&[STORE])?;
         self.starts.push(millis(self.cluster.ready().await?));
-        // A new client has no reconnect backoff.
+        // Use a new client, because the old one may still be in reconnect backoff.
         let client = TinykvDial::patient(self.rng.u64(..)).dial(&self.cluster.endpoints()).await;
         self.client = client.map_err(|failure| anyhow!("cannot connect: {failure}"))?;
         read_back(&self.client, &self.recorder, Pending::Final).await.map(drop)
     }
 
-    /// Recovers the store and resumes the load. Returns the store's name for the report.
+    /// Recovers the store and resumes the workload. Returns the store's name for the report.
     async fn restart(&mut self) -> anyhow::Result<String> {
         self.recover().await?;
         self.start_one_store_load();

@@ -1,8 +1,8 @@
-//! How long something can't be had: clients that ask for it all the time, and the moments of their answers.
+//! Availability probes, which send requests continuously and record when they succeed.
 //!
-//! One probe writes a key with short patience, another one draws timestamps. A gap is the longest time between two answers
-//! around a fault, the last one before it included. It is measured as a client sees it, with its connections and its
-//! knowledge of leaders.
+//! One probe writes a key with a short timeout, and another fetches timestamps. The *gap* of a
+//! fault is the longest interval between two successes, starting from the last success before the
+//! fault. The gap is measured at the client, so it includes reconnects and leader discovery.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,31 +17,32 @@ use crate::{
     monitor::Monitor,
 };
 
-/// The key. It lies behind all keys of the load, in their last region.
+/// The key that the write probe uses. It sorts after all raw workload keys, so it is in their last
+/// region.
 pub const PROBE_KEY: Bytes = Bytes::from_static(b"chaos/probe");
 
-/// How long a client waits between two questions.
+/// The delay between a probe client's requests.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
-/// The clients. They end when this is dropped.
+/// A set of probe tasks and their measurements. Dropping this value aborts the tasks.
 #[derive(Debug, Default)]
 pub struct Probe {
-    /// Moments of answers: the last one before the window was opened, and those since.
+    /// The times of successful responses in the current window, preceded by the last one before it.
     moments: Arc<Mutex<Vec<Instant>>>,
-    /// When the latest of the questions that were answered began.
+    /// The start time of the most recently started request that succeeded.
     begun: watch::Sender<Option<Instant>>,
     tasks: JoinSet<()>,
 }
 
 impl Probe {
-    /// Has each of `clients`, whose calls should have little patience, write the key.
+    /// Starts writing the probe key from each client. The clients should have a short timeout.
     pub fn start_writes<K: Kv>(&mut self, clients: &[K]) {
         self.start(clients, |client| async move {
             client.put(PROBE_KEY, Bytes::from_static(b"probe")).await
         });
     }
 
-    /// Has each of `clients` draw timestamps, which are held against all others.
+    /// Starts fetching timestamps from each client. `monitor` checks them for uniqueness and order.
     pub fn start_timestamps<K: Kv>(&mut self, clients: &[K], monitor: &Monitor) {
         let monitor = monitor.clone();
         self.start(clients, move |client| {
@@ -50,7 +51,7 @@ impl Probe {
         });
     }
 
-    /// Stops the clients. The measurement window stays open.
+    /// Stops the probe tasks. The measurement window stays open.
     pub async fn stop(&mut self) {
         self.tasks.shutdown().await;
     }
@@ -70,7 +71,7 @@ impl Probe {
                 loop {
                     let begun = Instant::now();
                     if ask(client.clone()).await.is_ok() {
-                        moments.lock().expect("nobody panics with it").push(Instant::now());
+                        moments.lock().expect("mutex poisoned").push(Instant::now());
                         change.send_modify(|last| *last = (*last).max(Some(begun)));
                     }
                     tokio::time::sleep(ASK_EVERY).await;
@@ -79,20 +80,21 @@ impl Probe {
         }
     }
 
-    /// Opens a new window: what was before counts no more, but the last answer.
+    /// Starts a new measurement window, discarding all successes except the latest.
     pub fn open_window(&self) {
-        let mut moments = self.moments.lock().expect("nobody panics with it");
+        let mut moments = self.moments.lock().expect("mutex poisoned");
         let old = moments.len().saturating_sub(1);
         moments.drain(..old);
     }
 
-    /// The longest time without an answer since the window was opened, up to now.
+    /// Returns the longest interval without a success in the current window, up to now.
     pub fn longest_gap(&self) -> Duration {
-        let moments = self.moments.lock().expect("nobody panics with it");
+        let moments = self.moments.lock().expect("mutex poisoned");
         longest(&moments, Instant::now())
     }
 
-    /// Waits for an answer to a question that is asked after now. Whether there was one in time.
+    /// Waits for a request that starts after this call to succeed. Returns false if none succeeds
+    /// within `limit`.
     pub async fn answers_within(&self, limit: Duration) -> bool {
         let now = Instant::now();
         let mut begun = self.begun.subscribe();
@@ -110,7 +112,7 @@ fn longest(seen: &[Instant], now: Instant) -> Duration {
         .unwrap_or_default()
 }
 
-/// The value that so many percent of `sorted` do not exceed.
+/// Returns the nearest-rank percentile of `sorted`, or 0 if it is empty.
 pub fn percentile(sorted: &[u64], percent: usize) -> u64 {
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied().unwrap_or(0)

@@ -1,9 +1,10 @@
-//! The product as a process: start it, wait until it is ready, and do to it what the world does.
+//! Manages a tinykv process: spawning, waiting for readiness, and signalling.
 //!
-//! Every start takes free ports, which the process writes into its ready file. Its output goes to a log file that
-//! lives outside of the data directory and over all starts, so that a failure comes with what the process said.
+//! [`Launch`] starts the process on ephemeral ports, which the process reports in its ready file.
+//! Output is appended to a log file outside the data directory. The log survives restarts, so that
+//! errors can include its tail.
 //!
-//! Invariant: a dropped [`Process`] is dead and reaped.
+//! Dropping a [`Process`] kills and reaps it.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,35 +18,35 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-/// How the product is started.
+/// The configuration for starting a `tinykv dev` process.
 #[derive(Clone, Debug)]
 pub struct Launch {
-    /// Its executable.
+    /// The tinykv binary.
     pub binary: PathBuf,
     /// The data directory.
     pub data: PathBuf,
-    /// Where the ready file and the log lie. Must not be in the data directory.
+    /// The directory for the ready file and the log. It must be outside the data directory.
     pub scratch: PathBuf,
-    /// `storage.engine`; the product's default if `None`.
+    /// The value of `storage.engine`, or `None` for the default.
     pub engine: Option<String>,
-    /// More settings, as `KEY=VALUE`.
+    /// Additional settings, as `KEY=VALUE`.
     pub settings: Vec<String>,
 }
 
-/// What the ready file says.
+/// The contents of the ready file.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Ready {
-    /// 1.
+    /// The format version of the ready file, currently 1.
     pub format: u32,
-    /// Address of the first scheduler.
+    /// The address of the first scheduler member.
     pub scheduler: String,
-    /// Addresses of the stores.
+    /// The addresses of the stores.
     pub stores: Vec<String>,
-    /// Addresses of the status servers.
+    /// The addresses of the status servers.
     pub status: Vec<String>,
 }
 
-/// The product, running.
+/// A running tinykv process.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -54,22 +55,23 @@ pub struct Process {
     started: Instant,
 }
 
-/// How often a file or an exit status is looked at while waiting for it.
+/// The polling interval for the ready file and the process state.
 const POLL: Duration = Duration::from_millis(1);
 
-/// How much of the log an error shows.
+/// The number of bytes from the end of the log to include in an error.
 const LOG_TAIL_BYTES: usize = 4096;
 
 impl Launch {
-    /// Where the process's output goes.
+    /// Returns the path of the process's log file.
     pub fn log(&self) -> PathBuf {
         self.scratch.join("tinykv.log")
     }
 
-    /// Starts the process. It is not ready yet.
+    /// Spawns the process without waiting for it to become ready.
     ///
     /// # Errors
-    /// The executable or the scratch folder cannot be used.
+    /// Returns an error if the scratch directory cannot be created or the binary cannot be
+    /// executed.
     pub fn spawn(&self) -> anyhow::Result<Process> {
         fs::create_dir_all(&self.scratch)
             .with_context(|| format!("cannot create {}", self.scratch.display()))?;
@@ -94,10 +96,11 @@ impl Launch {
 }
 
 impl Process {
-    /// Starts `command`, which will write `ready_file`; what it says is added to `log`.
+    /// Spawns `command`, which is expected to write `ready_file`. Its output is appended to `log`.
     ///
     /// # Errors
-    /// The executable, the log or the ready file of an earlier start can't be used.
+    /// Returns an error if a stale ready file cannot be removed, the log cannot be opened, or the
+    /// binary cannot be executed.
     pub fn spawn(
         mut command: Command,
         ready_file: PathBuf,
@@ -115,26 +118,27 @@ impl Process {
         Ok(Process { child, ready_file, log, started: Instant::now() })
     }
 
-    /// The process's id.
+    /// Returns the process id.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until the process serves. Returns what it says about itself, and the time since its start.
+    /// Waits until the process is ready. Returns the ready file's contents and the time since the
+    /// process was spawned.
     ///
     /// # Errors
-    /// It ended, or was not ready in time; with the end of its log.
+    /// Returns an error with the log tail if the process exits or is not ready in time.
     pub async fn ready(&mut self, within: Duration) -> anyhow::Result<(Ready, Duration)> {
         loop {
-            // The product renames the file into place, so what is there is whole; an empty or partial file would
-            // be a bug worth failing for, but not before it had the time to become whole.
+            // tinykv renames the ready file into place, so it should never be partial. If it does
+            // not parse, keep polling and fail at the timeout.
             if let Ok(text) = fs::read(&self.ready_file)
                 && let Ok(ready) = serde_json::from_slice::<Ready>(&text)
             {
                 return Ok((ready, self.started.elapsed()));
             }
             if let Some(status) = self.child.try_wait()? {
-                bail!("the process ended before it was ready: {status}\n{}", self.log_tail());
+                bail!("the process exited before it was ready: {status}\n{}", self.log_tail());
             }
             if self.started.elapsed() > within {
                 bail!("the process was not ready within {within:?}\n{}", self.log_tail());
@@ -143,41 +147,42 @@ impl Process {
         }
     }
 
-    /// SIGKILL, without waiting for the end.
+    /// Sends SIGKILL without waiting for the process to exit.
     ///
     /// # Errors
-    /// The process can't be signalled.
+    /// Returns an error if the process cannot be signalled.
     pub fn strike(&self) -> anyhow::Result<()> {
         self.signal(Signal::KILL)
     }
 
-    /// SIGKILL, and waits for the end: afterwards it can do nothing more.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// The process cannot be signalled or waited for.
+    /// Returns an error if the process cannot be signalled or reaped.
     pub fn kill(mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// SIGSTOP: every thread stands still until [`Process::resume`].
+    /// Sends SIGSTOP, which suspends all threads until [`Process::resume`].
     ///
     /// # Errors
-    /// The process is gone.
+    /// Returns an error if the process no longer exists.
     pub fn pause(&self) -> anyhow::Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Waits until every thread stands still after [`Process::pause`]: a system call that was under way is over.
+    /// Waits until all threads have stopped after [`Process::pause`]. No system call is in progress
+    /// after that.
     ///
     /// # Errors
-    /// The process is gone, or does not come to rest within `limit`.
+    /// Returns an error if the process no longer exists or does not stop within `limit`.
     pub async fn stands_still(&self, limit: Duration) -> anyhow::Result<()> {
         let begin = Instant::now();
         while !self.is_stopped()? {
             if limit < begin.elapsed() {
-                bail!("the process does not stand still within {limit:?}");
+                bail!("the process did not stop within {limit:?} of SIGSTOP");
             }
             sleep(POLL).await;
         }
@@ -186,9 +191,10 @@ impl Process {
 
     fn is_stopped(&self) -> anyhow::Result<bool> {
         for thread in fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
-            // A thread that has just ended does nothing more.
+            // Skip threads that exited after the directory was listed.
             let Ok(stat) = fs::read_to_string(thread?.path().join("stat")) else { continue };
-            // The name is in parentheses and may hold anything.
+            // Split at the last parenthesis, because the thread name before it may contain any
+            // character.
             let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
             if state != Some('T') {
                 return Ok(false);
@@ -197,26 +203,26 @@ impl Process {
         Ok(true)
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT to resume a paused process.
     ///
     /// # Errors
-    /// The process is gone.
+    /// Returns an error if the process no longer exists.
     pub fn resume(&self) -> anyhow::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// SIGTERM: the graceful way.
+    /// Sends SIGTERM to request a graceful shutdown.
     ///
     /// # Errors
-    /// The process is gone.
+    /// Returns an error if the process no longer exists.
     pub fn terminate(&self) -> anyhow::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Waits for the process to end by itself; `None` if it still runs after `within`.
+    /// Waits for the process to exit. Returns `None` if it is still running after `limit`.
     ///
     /// # Errors
-    /// The process cannot be waited for.
+    /// Returns an error if the process status cannot be polled.
     pub async fn ended(&mut self, within: Duration) -> anyhow::Result<Option<ExitStatus>> {
         let begin = Instant::now();
         loop {
@@ -230,7 +236,7 @@ impl Process {
         }
     }
 
-    /// The end of what the process has said.
+    /// Returns the tail of the process's log.
     pub fn log_tail(&self) -> String {
         log_tail(&self.log)
     }
@@ -242,17 +248,17 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail if the process was reaped already, which is what is wanted.
+        // Ignore errors, because the process may already have been reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The end of a log file, for a message.
+/// Returns the tail of a log file, formatted for an error message.
 pub fn log_tail(log: &Path) -> String {
     let bytes = fs::read(log).unwrap_or_default();
     let tail = &bytes[bytes.len().saturating_sub(LOG_TAIL_BYTES)..];
-    format!("end of {}:\n{}", log.display(), String::from_utf8_lossy(tail))
+    format!("tail of {}:\n{}", log.display(), String::from_utf8_lossy(tail))
 }
 
 #[cfg(test)]
@@ -261,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    /// A stand-in for the product: a shell script that gets the same arguments.
+    /// Returns a launch configuration whose binary is a shell script that stands in for tinykv.
     fn launch(dir: &Path, script: &str) -> Launch {
         let binary = dir.join("product");
         fs::write(&binary, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -275,8 +281,8 @@ mod tests {
         }
     }
 
-    /// Starts it. A script that was just written may still be open for writing in a child that another test is
-    /// about to start.
+    /// Spawns the script, retrying on `ETXTBSY`. A child forked by a concurrent test may briefly
+    /// hold the new script open for writing.
     fn spawn(launch: &Launch) -> Process {
         loop {
             match launch.spawn() {

@@ -1,8 +1,9 @@
-//! What a run did and found. Names of fields are an interface: they are only ever added.
+//! The report of a chaos run. Other tools read the JSON field names, so fields may be added but
+//! never renamed or removed.
 
 use std::collections::BTreeMap;
 
-use check::transactions::Judgement as TxnJudgement;
+use check::transactions::Judgement as TxnCheckResult;
 use serde::Serialize;
 
 use crate::{
@@ -13,124 +14,126 @@ use crate::{
     txn_history::TxnCounts,
 };
 
-/// How many violations a report spells out.
+/// The maximum number of violations listed in a report.
 const VIOLATIONS_SHOWN_MAX: usize = 20;
 
-/// The name among the gaps of those between two nemeses.
+/// The key in [`Report::gaps`] for the fault-free periods between nemeses.
 const RESTS: &str = "between faults";
 
-/// A nemesis that was executed.
+/// One execution of a nemesis.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// Which one.
+    /// The name of the nemesis.
     pub nemesis: String,
-    /// Whom it met, and how.
+    /// The affected nodes and the details of the fault.
     pub whom: String,
-    /// When it began, in milliseconds since the load began.
+    /// The start time, in milliseconds since the workload started.
     pub at_ms: u64,
-    /// How long it took until the cluster was whole again.
+    /// The time from the start of the fault until the cluster recovered.
     pub took_ms: u64,
-    /// The longest time without an acknowledged write of the probe.
+    /// The longest interval without an acknowledged probe write.
     pub gap_ms: u64,
-    /// The longest time without a timestamp.
+    /// The longest interval without a successful timestamp request.
     pub pause_ms: u64,
 }
 
-/// Times without a write around one kind of nemesis.
+/// The distribution of write unavailability for one nemesis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Gaps {
-    /// How many.
+    /// The number of samples.
     pub count: usize,
-    /// The middle one.
+    /// The median gap in milliseconds.
     pub p50_ms: u64,
-    /// 99 of 100 are not longer.
+    /// The 99th percentile gap in milliseconds.
     pub p99_ms: u64,
-    /// The longest.
+    /// The longest gap in milliseconds.
     pub max_ms: u64,
 }
 
 /// The result of one run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// `cluster` or `one-store`.
+    /// The run's topology: `cluster` or `one-store`.
     pub scenario: &'static str,
-    /// The seed that repeats the decisions of the run.
+    /// The random seed of the run.
     pub seed: u64,
     /// The rounds requested in one-store mode, and 0 otherwise.
     pub rounds_requested: u32,
-    /// The faults that were injected and whose outcome was checked.
+    /// The number of faults that were injected and whose outcome was checked.
     pub rounds_executed: u32,
     /// The median startup time in one-store mode.
     pub start_ms_p50: u64,
     /// The longest startup time in one-store mode.
     pub start_ms_max: u64,
-    /// Kills of stores that were asked for.
+    /// The number of requested store kills.
     pub kills_requested: u32,
-    /// Kills of stores that were executed: of one, of the leader's, of all at once.
+    /// The number of executed store kills. Killing all stores together counts as one.
     pub kills: u32,
-    /// How often the leading one of several schedulers was to be lost.
+    /// The number of requested scheduler leader faults.
     pub losses_requested: u32,
-    /// How often it was.
+    /// The number of executed scheduler leader faults.
     pub losses: u32,
-    /// Time without a timestamp after such a loss: the middle one.
+    /// The median TSO unavailability after a scheduler leader fault.
     pub pause_p50_ms: u64,
-    /// 99 of 100 are not longer.
+    /// The 99th percentile TSO unavailability after a scheduler leader fault.
     pub pause_p99_ms: u64,
-    /// Timestamps that were handed out, each held against all others.
+    /// The number of timestamps checked for uniqueness and order.
     pub timestamps: usize,
-    /// The same for ids.
+    /// The number of ids checked for uniqueness.
     pub ids: usize,
-    /// What clients were told that was neither an answer nor a conflict. With faults of stores there are some.
+    /// The number of failed workload calls, excluding transaction conflicts. Some are expected when
+    /// stores fail.
     pub client_errors: u64,
-    /// Keys whose acknowledged writes are gone.
+    /// The number of raw keys that lost an acknowledged write.
     pub lost: u64,
-    /// Whether one order explains all answers, key by key.
+    /// Whether the history of every raw key is linearizable.
     pub linearizable: bool,
-    /// Committed transactions of which something is gone.
+    /// The number of committed transactions that lost at least one write.
     pub lost_commits: u64,
-    /// Everything else that snapshot isolation excludes.
+    /// The number of other snapshot isolation anomalies.
     pub anomalies: u64,
-    /// Time without an acknowledged write after a kill of the leader's store: the middle one.
+    /// The median write unavailability after killing the leader's store.
     pub unavailable_p50_ms: u64,
-    /// 99 of 100 are not longer.
+    /// The 99th percentile write unavailability after killing the leader's store.
     pub unavailable_p99_ms: u64,
-    /// What this machine does not permit, and why.
+    /// The nemeses that this machine cannot run, each with the reason.
     pub skipped: Vec<String>,
-    /// How often each nemesis was executed.
+    /// The number of executions of each nemesis.
     pub nemeses: BTreeMap<&'static str, u64>,
-    /// Times without an acknowledged write, by nemesis.
+    /// The write unavailability for each nemesis.
     pub gaps: BTreeMap<String, Gaps>,
-    /// What clients did with raw keys.
+    /// The operation counts of the raw workload.
     #[serde(flatten)]
     pub counts: Counts,
-    /// What transactions did.
+    /// The counts of the transactional workload.
     #[serde(flatten)]
     pub txn_counts: TxnCounts,
-    /// Reads that stores answered which were asked past every route.
+    /// The number of successful reads that were sent directly to a store.
     pub direct_reads: u64,
-    /// Reads at the end, of every key at every replica.
+    /// The number of final reads, one for each key on each replica.
     pub replica_reads: u64,
-    /// Regions at the end.
+    /// The number of regions at the end of the run.
     pub regions: usize,
-    /// How long it took.
+    /// The duration of the run in seconds.
     pub seconds: u64,
-    /// Everything else that the product must not do.
+    /// The number of violations from the monitor, plus one if the run itself failed.
     pub other_violations: u64,
-    /// The first violations, in words.
+    /// Descriptions of the first violations.
     pub violations: Vec<String>,
-    /// What was done, in order.
+    /// The executed nemeses, in order.
     pub events: Vec<Event>,
     #[serde(skip)]
     rests: Vec<u64>,
     #[serde(skip)]
     first_errors: Vec<String>,
-    /// Where logs and data are, if something went wrong.
+    /// The directory with the logs and data of a failed run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_in: Option<String>,
 }
 
 impl Report {
-    /// An empty report of a run that is asked for `kills` kills of stores, or for `losses` of the leading scheduler.
+    /// Creates an empty report for a cluster run with `kills` store kills or `losses` scheduler
+    /// leader faults.
     pub fn new(seed: u64, kills: u32, losses: u32) -> Report {
         let nemeses: &[Nemesis] = if 0 < losses { &Nemesis::OF_SCHEDULERS } else { &Nemesis::ALL };
         Report {
@@ -143,7 +146,7 @@ impl Report {
         }
     }
 
-    /// An empty report of a one-store run.
+    /// Creates an empty report for a one-store run.
     pub fn one_store(seed: u64, scenario: Scenario, rounds: u32) -> Report {
         Report {
             scenario: "one-store",
@@ -160,12 +163,13 @@ impl Report {
         (self.start_ms_p50, self.start_ms_max) = (starts.p50_ms, starts.max_ms);
     }
 
-    /// Whether this machine permits none of the faults of a one-store scenario.
+    /// Returns true if a one-store scenario was skipped because this machine cannot inject its
+    /// faults.
     pub fn is_skipped(&self) -> bool {
         0 < self.rounds_requested && !self.skipped.is_empty()
     }
 
-    /// Notes that a nemesis was executed.
+    /// Records an executed nemesis.
     pub fn executed(&mut self, nemesis: Nemesis, event: Event) {
         *self.nemeses.entry(nemesis.name()).or_default() += 1;
         self.rounds_executed += nemesis.rounds();
@@ -174,19 +178,20 @@ impl Report {
         self.events.push(event);
     }
 
-    /// Notes the longest time without an acknowledged write between two nemeses.
+    /// Records the longest write gap of a fault-free period between two nemeses.
     pub fn rested(&mut self, gap_ms: u64) {
         self.rests.push(gap_ms);
     }
 
-    /// Takes over what clients of the load were told.
+    /// Records the errors that the workload clients received.
     pub fn failed(&mut self, tally: Tally) {
         self.client_errors = tally.refused + tally.unanswered;
         self.first_errors = tally.refusals;
     }
 
-    /// Takes over what the checkers and the monitor found.
-    pub fn finish(&mut self, judgement: Judgement, of_txns: &TxnJudgement, others: &[String]) {
+    /// Adds the results of the checkers and the monitor, and computes the unavailability
+    /// percentiles.
+    pub fn finish(&mut self, judgement: Judgement, of_txns: &TxnCheckResult, others: &[String]) {
         self.lost = judgement.lost;
         self.linearizable = judgement.unexplained == 0;
         self.lost_commits = of_txns.lost.len() as u64;
@@ -197,7 +202,7 @@ impl Report {
         self.violations.extend(of_txns.take(VIOLATIONS_SHOWN_MAX).map(ToString::to_string));
         self.violations.extend_from_slice(others);
         if 0 < self.losses_requested {
-            let told = |error: &String| format!("a client was told: {error}");
+            let told = |error: &String| format!("client error: {error}");
             self.violations.extend(self.first_errors.iter().map(told));
         }
         self.violations.truncate(VIOLATIONS_SHOWN_MAX);
@@ -215,7 +220,8 @@ impl Report {
         (self.pause_p50_ms, self.pause_p99_ms) = (pauses.p50_ms, pauses.p99_ms);
     }
 
-    /// Whether every kill was executed, something was written, and nothing was broken.
+    /// Returns true if all requested faults were injected, the workloads made progress, and no
+    /// violation was found.
     pub fn passed(&self) -> bool {
         !self.events.is_empty()
             && self.rounds_requested <= self.rounds_executed
@@ -231,7 +237,7 @@ impl Report {
             && self.other_violations == 0
     }
 
-    /// The report as people read it. Its last line is the result.
+    /// Formats the report as text. The last line summarises the result.
     pub fn to_text(&self) -> String {
         let mut text = format!("chaos {}: seed {}, {} s\n", self.scenario, self.seed, self.seconds);
         for why in &self.skipped {
@@ -245,7 +251,7 @@ impl Report {
             if 0 < count {
                 let gaps = self.gaps.get(nemesis).copied().unwrap_or_default();
                 text += &format!(
-                    " (no write for: p50 {} ms, p99 {} ms, max {} ms)",
+                    " (writes unavailable: p50 {} ms, p99 {} ms, max {} ms)",
                     gaps.p50_ms, gaps.p99_ms, gaps.max_ms
                 );
             }
@@ -253,8 +259,7 @@ impl Report {
         }
         let counts = self.counts;
         text += &format!(
-            "operations: {}, acknowledged writes: {}, reads: {}, unknown: {}, refused: {}\n\
-             direct reads: {}, reads of replicas at the end: {}, regions: {}\n",
+            "operations: {}, acknowledged writes: {}, reads: {}, indeterminate: {}, rejected: {}\ndirect reads: {}, final replica reads: {}, regions: {}\n",
             counts.operations,
             counts.acknowledged_writes,
             counts.reads,
@@ -266,11 +271,11 @@ impl Report {
         );
         let txns = self.txn_counts;
         text += &format!(
-            "transactions: {}, aborted: {}, unknown: {}, snapshots of all their keys: {}\n",
+            "transactions: {}, aborted: {}, indeterminate: {}, snapshot reads: {}\n",
             txns.transactions, txns.transactions_aborted, txns.transactions_unknown, txns.snapshots
         );
         text += &format!(
-            "timestamps: {}, ids: {}, errors that clients were told: {}\n",
+            "timestamps: {}, ids: {}, client errors: {}\n",
             self.timestamps, self.ids, self.client_errors
         );
         if !self.violations.is_empty() {
@@ -289,7 +294,7 @@ impl Report {
         }
         if 0 < self.losses_requested {
             text += &format!(
-                "losses of the leading scheduler: {}, without timestamps: p50 {} ms, p99 {} ms\n",
+                "scheduler leader faults: {}, TSO unavailable: p50 {} ms, p99 {} ms\n",
                 self.losses, self.pause_p50_ms, self.pause_p99_ms
             );
         }
@@ -306,8 +311,7 @@ impl Report {
                 );
         }
         text += &format!(
-            "kills: {}, lost: {}, linearizable: {}, lost commits: {}, anomalies: {}, other violations: {}, unavailable \
-             after the loss of the leader: p50 {} ms, p99 {} ms\n",
+            "kills: {}, lost: {}, linearizable: {}, lost commits: {}, anomalies: {}, other violations: {}, unavailable after leader kill: p50 {} ms, p99 {} ms\n",
             self.kills,
             self.lost,
             self.linearizable,
@@ -350,41 +354,41 @@ mod tests {
     }
 
     fn finish(report: &mut Report) {
-        report.finish(Judgement::default(), &TxnJudgement::default(), &[]);
+        report.finish(Judgement::default(), &TxnCheckResult::default(), &[]);
     }
 
     #[test]
     fn a_run_passes_only_with_all_its_kills_and_writes_and_without_violations() {
         let mut report = Report::new(1, 2, 0);
         finish(&mut report);
-        assert!(!report.passed(), "nothing was done");
+        assert!(!report.passed(), "a run without faults should fail");
         report.executed(Nemesis::KillLeader, event(Nemesis::KillLeader, 900));
         report.executed(Nemesis::KillAll, event(Nemesis::KillAll, 4000));
         report.executed(Nemesis::Pause, event(Nemesis::Pause, 10));
         finish(&mut report);
-        assert!(!report.passed(), "nothing was written");
+        assert!(!report.passed(), "a run without acknowledged writes should fail");
         report.counts.acknowledged_writes = 1;
-        assert!(!report.passed(), "no transaction was committed");
+        assert!(!report.passed(), "a run without committed transactions should fail");
         report.txn_counts.transactions = 1;
         assert!(report.passed());
         assert_eq!((report.kills, report.nemeses["pause"]), (2, 1));
         assert_eq!((report.unavailable_p50_ms, report.unavailable_p99_ms), (900, 900));
 
-        let violation = || vec![Violation::new("a property", "that does not hold")];
-        let (raw, txns) = (Judgement::default, TxnJudgement::default);
+        let violation = || vec![Violation::new("test property", "test violation")];
+        let (raw, txns) = (Judgement::default, TxnCheckResult::default);
         for (judgement, of_txns, others) in [
             (Judgement { lost: 1, ..raw() }, txns(), vec![]),
             (Judgement { unexplained: 1, ..raw() }, txns(), vec![]),
-            (raw(), TxnJudgement { lost: violation(), ..txns() }, vec![]),
-            (raw(), TxnJudgement { anomalies: violation(), ..txns() }, vec![]),
-            (raw(), txns(), vec!["no end".to_owned()]),
+            (raw(), TxnCheckResult { lost: violation(), ..txns() }, vec![]),
+            (raw(), TxnCheckResult { anomalies: violation(), ..txns() }, vec![]),
+            (raw(), txns(), vec!["shutdown timed out".to_owned()]),
         ] {
             report.finish(judgement, &of_txns, &others);
             assert!(!report.passed(), "{}", report.to_text());
         }
         report.kills_requested = 3;
         finish(&mut report);
-        assert!(!report.passed(), "a kill is missing");
+        assert!(!report.passed(), "a run with a missing kill should fail");
     }
 
     #[test]
@@ -393,16 +397,16 @@ mod tests {
         (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
         report.executed(Nemesis::ReplaceSchedulers, event(Nemesis::ReplaceSchedulers, 900));
         finish(&mut report);
-        assert!(!report.passed(), "the leading scheduler was not lost");
+        assert!(!report.passed(), "a run without a scheduler leader fault should fail");
         report.executed(Nemesis::CutLeadingScheduler, event(Nemesis::CutLeadingScheduler, 10));
         finish(&mut report);
         assert!(report.passed());
         assert_eq!((report.pause_p50_ms, report.pause_p99_ms), (20, 20));
-        let refusals = vec!["not now".to_owned()];
+        let refusals = vec!["unavailable".to_owned()];
         report.failed(Tally { refused: 1, refusals, ..Tally::default() });
         finish(&mut report);
         assert!(!report.passed());
-        assert_eq!(report.violations, ["a client was told: not now"]);
+        assert_eq!(report.violations, ["client error: unavailable"]);
     }
 
     #[test]
@@ -410,14 +414,14 @@ mod tests {
         let mut report = Report::one_store(1, Scenario::Kill, 2);
         (report.counts.acknowledged_writes, report.linearizable) = (1, true);
         report.executed(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
-        assert!(!report.passed(), "a round is missing");
+        assert!(!report.passed(), "a run with a missing round should fail");
         report.executed(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
         assert!(report.passed());
-        report.finish(Judgement::default(), &TxnJudgement::default(), &["no exit".to_owned()]);
+        report.finish(Judgement::default(), &TxnCheckResult::default(), &["no exit".to_owned()]);
         assert!(!report.passed() && report.to_text().contains("VIOLATION: no exit"));
         finish(&mut report);
         report.counts.acknowledged_writes = 0;
-        assert!(!report.passed(), "nothing was written");
+        assert!(!report.passed(), "a run without acknowledged writes should fail");
     }
 
     #[test]

@@ -1,8 +1,10 @@
-//! One run: start the nodes, apply load, execute the plan of faults, read everything back, and check the histories.
+//! Drives one run: starts the nodes and workloads, executes the fault plan, does the final reads,
+//! and checks the histories.
 //!
-//! A cluster uses API V2, which holds raw and transactional keys side by side. A single store keeps the product's default
-//! settings and gets the raw load only. A seed fixes the plan and the victims but not the interleaving of threads, so a
-//! failed run keeps its logs and data.
+//! A cluster uses API V2, which supports raw and transactional keys together. A single store keeps
+//! the default settings and runs only the raw workload. The seed determines the plan and the
+//! victims but not the thread interleaving. A failure may therefore not reproduce, so a failed run
+//! keeps its logs and data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +15,8 @@ use std::{
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use check::{
-    history::{Action, Content as Held},
-    transactions::{Judgement as TxnJudgement, Key, Writer},
+    history::{Action, Content},
+    transactions::{Judgement as TxnCheckResult, Key, Writer},
 };
 use tokio::{
     task::JoinSet,
@@ -45,23 +47,23 @@ use crate::{
     verify::{HARNESS_TASK, Pending, read_back},
 };
 
-/// Clients of the load: each learns by itself where leaders are.
+/// The number of workload clients. Each has its own region cache.
 const CLIENTS: u64 = 3;
 
-/// Tasks of each client that write and read raw keys.
+/// The number of raw workload tasks per client.
 const TASKS_PER_CLIENT: u16 = 4;
 
-/// Tasks of each client that make transactions.
+/// The number of transactional workload tasks per client.
 const TXN_TASKS_PER_CLIENT: u16 = 4;
 
-/// The readers' numbers in the history; tasks of the load have smaller ones.
+/// The first task id of the direct readers in the history. Workload tasks have lower ids.
 const READERS_FROM: u16 = 1000;
 
-/// Writers of the probe.
+/// The number of availability probe clients.
 const PROBES: u64 = 2;
 
-/// Small regions, short logs: splits, compactions and snapshots in a run of minutes. Times of elections are the
-/// product's own.
+/// The cluster settings. Small regions and short Raft logs trigger splits, log compaction and
+/// snapshots within minutes. Election timeouts keep their defaults.
 const SETTINGS: [&str; 8] = [
     "storage.api=v2",
     "coprocessor.region-max-keys=24",
@@ -73,40 +75,42 @@ const SETTINGS: [&str; 8] = [
     "memory.limit=128MiB",
 ];
 
-/// What a run is asked for.
+/// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The product's executable.
+    /// The tinykv binary under test.
     pub binary: PathBuf,
-    /// Where folders and logs go.
+    /// The directory for the nodes' data and logs.
     pub dir: PathBuf,
-    /// What happens.
+    /// The topology and the faults to inject.
     pub mode: Mode,
-    /// No nemesis begins after this time.
+    /// The time limit, after which no new nemesis starts.
     pub limit: Option<Duration>,
-    /// Decides.
+    /// The random seed for the fault plan and the workloads.
     pub seed: u64,
-    /// More settings of all nodes, as `KEY=VALUE`.
+    /// Additional settings for all nodes, as `KEY=VALUE`.
     pub settings: Vec<String>,
-    /// An older version of the product: the cluster begins with it, is upgraded, and back, and again.
+    /// An older tinykv binary. The cluster starts on it, and is then upgraded, downgraded and
+    /// upgraded again.
     pub older: Option<PathBuf>,
 }
 
 /// The topology and the faults of a run.
 #[derive(Clone, Debug)]
 pub enum Mode {
-    /// Faults of every kind; there is one scheduler.
+    /// All cluster nemeses against three stores and one scheduler member.
     Everything {
-        /// Kills of stores; everything else in proportion.
+        /// The number of store kills. The other faults scale in proportion.
         kills: u32,
-        /// Only these nemeses; all if empty.
+        /// The nemeses to run. An empty list selects all of them.
         only: Vec<Nemesis>,
     },
-    /// Of three schedulers the one that leads is lost, again and again; then members come and go. Clients must see no error.
+    /// Repeated leader faults in a three-member scheduler, followed by membership changes. Clients
+    /// must see no errors.
     Losses {
-        /// How many times.
+        /// The number of scheduler leader faults.
         losses: u32,
-        /// The time from one to the next.
+        /// The interval between faults.
         every: Duration,
     },
     /// Faults against a single process that runs the scheduler and the only store.
@@ -115,7 +119,7 @@ pub enum Mode {
         scenario: Scenario,
         /// The number of faults.
         rounds: u32,
-        /// The number of concurrent load tasks.
+        /// The number of concurrent workload tasks.
         writers: u16,
     },
 }
@@ -151,7 +155,7 @@ impl Options {
         plan
     }
 
-    /// The range of the time between two faults, in milliseconds.
+    /// Returns the range of the quiet period between two faults, in milliseconds.
     fn rest_ms(&self) -> (u64, u64) {
         match self.mode {
             Mode::OneStore { scenario: Scenario::Kill, .. } => (20, 500),
@@ -162,7 +166,8 @@ impl Options {
         }
     }
 
-    /// The size of each loop disk. A saturated store needs more space unless the run is meant to fill it.
+    /// Returns the size of each loop disk in MiB. A saturated store needs more space unless the run
+    /// is meant to fill it.
     fn disk_mib(&self) -> u64 {
         if matches!(self.mode, Mode::OneStore { scenario: Scenario::PowerCut, .. }) {
             2048
@@ -200,7 +205,7 @@ struct Run {
     txns: TxnRecorder,
     monitor: Monitor,
     /// The final content of each raw key.
-    last: BTreeMap<Bytes, Held>,
+    last: BTreeMap<Bytes, Content>,
     /// The timestamp of the final snapshot, and the last writer of each transactional key in it.
     last_txns: Option<(u64, BTreeMap<Key, Writer>)>,
 }
@@ -279,7 +284,8 @@ impl Run {
         disks.ok()
     }
 
-    /// Clients switch to another store after a short timeout only where a store can fail and has replicas.
+    /// Returns the client configuration. A short per-attempt timeout is only used when stores can
+    /// fail and have replicas to fail over to.
     fn dialer(&self) -> fn(u64) -> TinykvDial {
         if matches!(self.options.mode, Mode::Everything { .. }) {
             patient
@@ -320,11 +326,11 @@ impl Run {
         );
         let _askers = Askers::start(&stage.cluster, client.cluster_id(), &self.monitor)?;
         if !stage.probe.answers_within(SERVES_WITHIN).await {
-            bail!("a new cluster acknowledges no write for {SERVES_WITHIN:?}");
+            bail!("the new cluster did not acknowledge a write within {SERVES_WITHIN:?}");
         }
         until(async || fill(&client, &self.txns).await.map(Some))
             .await
-            .context("the first transactions are not committed")?;
+            .context("cannot initialise the transactional keys")?;
 
         stage.begin = Instant::now();
         let (seed, recorder, txns) = (stage.rng.u64(..), &self.recorder, &self.txns);
@@ -360,9 +366,9 @@ impl Run {
                 self.report.replica_reads += 1;
             }
         }
-        // This read also resolves the locks of clients that died.
+        // This read also resolves the locks left by crashed clients.
         let last = until(async || look(&client, &self.txns, Look::Batch).await.map(Some)).await;
-        self.last_txns = Some(last.context("cannot read what transactions left")?);
+        self.last_txns = Some(last.context("cannot read the final transactional snapshot")?);
         Ok(())
     }
 
@@ -402,12 +408,12 @@ impl Run {
         let mut others: Vec<String> =
             self.monitor.violations().iter().map(ToString::to_string).collect();
         others.extend(outcome.err().map(|error| format!("{error:#}")));
-        // A failed write loses only detail, because the report lists the violations.
+        // Ignore errors when writing the dumps, because the report already lists the violations.
         if !judgement.violations.is_empty() || !others.is_empty() {
             let text = format!("{}\n{}", judgement.violations.join("\n"), judgement.written_out);
             let _ = std::fs::write(self.options.dir.join("history.txt"), text);
         }
-        if of_txns != TxnJudgement::default() || !others.is_empty() {
+        if of_txns != TxnCheckResult::default() || !others.is_empty() {
             let _ =
                 std::fs::write(self.options.dir.join("transactions.txt"), self.txns.written_out());
         }
@@ -423,18 +429,18 @@ impl Run {
     ) -> anyhow::Result<()> {
         let begin = Instant::now();
         loop {
-            let region = regions.of(RAW, key).context("a key without a region")?;
+            let region = regions.of(RAW, key).context("no cached region contains the key")?;
             let begun = self.recorder.begin(HARNESS_TASK, key, Action::Read);
             match store.get(&region, key.clone(), ReadAs::Replica, SERVES_WITHIN).await {
                 Ok(found) => {
                     self.recorder.read(begun, found.as_deref());
                     return Ok(());
                 }
-                // A split that has just happened, a leader that is just elected.
+                // Retry, because the region may have just split or elected a new leader.
                 Err(failure) => {
                     self.recorder.failed(begun, &failure);
                     if SERVES_WITHIN < begin.elapsed() {
-                        bail!("{} gives no read of a replica at the end: {failure}", store.node_id);
+                        bail!("final replica read from {} failed: {failure}", store.node_id);
                     }
                 }
             }

@@ -1,7 +1,8 @@
-//! The cluster under load, and what is done to it.
+//! Executes nemeses against a cluster under load.
 //!
-//! Each nemesis ends when all nodes run, all links are open, and a write that began afterwards was acknowledged; that
-//! this takes no longer than `SERVES_WITHIN` is part of the proof. Nothing is taken for executed before that.
+//! A nemesis completes when all nodes are running, all links are healed, and a write that started
+//! afterwards has been acknowledged. Only then is the nemesis counted as executed. The run fails if
+//! recovery takes longer than `AVAILABILITY_TIMEOUT`.
 
 use std::{process::ExitStatus, time::Duration};
 
@@ -23,21 +24,21 @@ use crate::{
     report::Event,
 };
 
-/// How long a store may take to say whether it leads.
+/// The timeout of the leader read that tests whether a store is the leader.
 const LEADS_WITHIN: Duration = Duration::from_millis(500);
 
-/// How often the leader is looked for while there is none.
+/// The polling interval while a region has no leader.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// How long a node whose disk fails, or which was sent away, may go on.
+/// How long a node may take to exit after a disk failure or after its removal from the cluster.
 pub(crate) const STOPS_WITHIN: Duration = Duration::from_secs(15);
 
-/// The delay of slow links.
+/// The range of the latency added to slow links, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 20..200;
 
 /// The nodes, clients and checkers of a run.
 pub struct Stage {
-    /// The processes.
+    /// The node processes.
     pub cluster: Cluster,
     /// The proxies between the processes.
     pub network: Network,
@@ -55,19 +56,19 @@ pub struct Stage {
     pub regions: Regions,
     /// The history of raw operations.
     pub recorder: Recorder,
-    /// Checks IDs and timestamps.
+    /// Checks ids and timestamps.
     pub monitor: Monitor,
-    /// The raw load, while it runs.
+    /// The raw workload, while it is running.
     pub load: Option<RawLoad>,
-    /// The failures of all raw loads that were stopped.
+    /// The accumulated failures of all stopped workloads.
     pub failures: Tally,
-    /// The number of load tasks in one-store mode.
+    /// The number of workload tasks in one-store mode.
     pub writers: u16,
     /// Startup times in one-store mode, in milliseconds.
     pub starts: Vec<u64>,
     /// Picks victims and delays.
     pub rng: fastrand::Rng,
-    /// When the load began.
+    /// The start time of the workload.
     pub begin: Instant,
 }
 
@@ -78,7 +79,7 @@ impl Stage {
         self.clock.start_timestamps(clients, &self.monitor);
     }
 
-    /// Stops the raw load and the probes. Operations in flight stay pending.
+    /// Stops the raw workload and the probes. In-flight operations stay indeterminate.
     pub(crate) async fn stop_load(&mut self) {
         self.probe.stop().await;
         self.clock.stop().await;
@@ -87,10 +88,11 @@ impl Stage {
         }
     }
 
-    /// Executes a nemesis.
+    /// Injects a fault, heals it, and waits for the cluster to recover.
     ///
     /// # Errors
-    /// The product did not do what it must: the run can't go on.
+    /// Returns an error if the fault cannot be injected, a node misbehaves, or the cluster does not
+    /// recover. The run must then stop.
     pub async fn execute(&mut self, nemesis: Nemesis) -> anyhow::Result<Event> {
         let at = Instant::now();
         self.probe.open_window();
@@ -151,17 +153,17 @@ impl Stage {
         })
     }
 
-    /// Runs the load without faults for `from` to `to` milliseconds, and at least until `next`. Returns the longest time
-    /// without an acknowledged write, in milliseconds.
+    /// Runs the workload without faults for `from` to `to` milliseconds, and at least until `next`.
+    /// Returns the longest interval without an acknowledged write, in milliseconds.
     ///
     /// # Errors
-    /// See `Stage::serves`.
+    /// Returns an error if the cluster is unavailable or a node has exited.
     pub async fn rest(&mut self, next: Instant, (from, to): (u64, u64)) -> anyhow::Result<u64> {
         self.probe.open_window();
         sleep(self.moment(from, to)).await;
         sleep_until(next).await;
-        // What comes is not to be blamed for what was before.
-        self.serves().await.context("without a fault")?;
+        // Check availability now, so that an existing outage is not attributed to the next fault.
+        self.serves().await.context("between faults")?;
         Ok(millis(self.probe.longest_gap()))
     }
 
@@ -174,7 +176,7 @@ impl Stage {
         Duration::from_millis(self.rng.u64(from..to))
     }
 
-    /// The store that leads the probe's region: the one that reads there as leader.
+    /// Finds the leader of the probe's region, which is the store that accepts a leader read.
     async fn leader(&self) -> anyhow::Result<NodeId> {
         let begin = Instant::now();
         while begin.elapsed() < SERVES_WITHIN {
@@ -188,18 +190,19 @@ impl Stage {
             }
             sleep(LOOK_AGAIN).await;
         }
-        bail!("no store leads the region of the probe for {SERVES_WITHIN:?}")
+        bail!("the probe's region had no leader for {SERVES_WITHIN:?}")
     }
 
-    /// Waits until nodes that were started are ready, a write is acknowledged, and there is a timestamp.
+    /// Waits until all started nodes are ready and both probes succeed. Fails if a node has exited
+    /// unexpectedly.
     pub(crate) async fn serves(&mut self) -> anyhow::Result<()> {
         self.network.know(&self.cluster);
         self.cluster.ready().await?;
         if !self.probe.answers_within(SERVES_WITHIN).await {
-            bail!("no write was acknowledged for {SERVES_WITHIN:?} while all nodes run");
+            bail!("writes were unavailable for {SERVES_WITHIN:?} with all nodes running");
         }
         if !self.clock.answers_within(SERVES_WITHIN).await {
-            bail!("there was no timestamp for {SERVES_WITHIN:?} while all nodes run");
+            bail!("the TSO was unavailable for {SERVES_WITHIN:?} with all nodes running");
         }
         let ended = self.cluster.ended_by_themselves().await?;
         if !ended.is_empty() {
@@ -236,9 +239,9 @@ impl Stage {
         self.cluster.kill(&schedulers)?;
         let moment = self.moment(500, 3000);
         sleep(moment).await;
-        // The stores need nobody to serve.
+        // Stores must keep serving writes without the scheduler.
         if !self.probe.answers_within(SERVES_WITHIN).await {
-            bail!("no write was acknowledged for {SERVES_WITHIN:?} without the scheduler");
+            bail!("writes were unavailable for {SERVES_WITHIN:?} while the scheduler was down");
         }
         self.start(&schedulers)?;
         Ok(format!("for {} ms", moment.as_millis()))
@@ -249,7 +252,7 @@ impl Stage {
             self.cluster.stop(node_id).await?;
             self.start(&[node_id])?;
             self.serves().await?;
-            // Others may be restarted when this one has what they have.
+            // Let this store catch up before restarting the next one.
             sleep(self.moment(300, 600)).await;
         }
         Ok(names(&self.cluster.stores()))
@@ -273,8 +276,9 @@ impl Stage {
     }
 
     async fn power_cut(&mut self, node_ids: &[NodeId]) -> anyhow::Result<String> {
-        // Dead before the disk is: while a file system is shut down, a sync that is under way may return success for
-        // nothing (docs/TESTING.md), and a store that lives would say so to the others.
+        // Kill the stores before cutting the power. An fsync that is in progress during the file
+        // system shutdown may falsely succeed (docs/TESTING.md). A live store would then
+        // acknowledge lost entries to its peers.
         self.cluster.kill(node_ids)?;
         let disks = self.disks()?;
         for node_id in node_ids {
@@ -290,7 +294,7 @@ impl Stage {
 
     async fn sync_failure(&mut self) -> anyhow::Result<String> {
         let node_id = if self.rng.bool() { self.leader().await? } else { self.any_store() };
-        // While it stands still no sync is under way that could return success for nothing.
+        // Pause the store during the power cut, so that no in-progress fsync can falsely succeed.
         let process = self.cluster.process(node_id)?;
         process.pause()?;
         process.stands_still(STOPS_WITHIN).await?;
@@ -308,12 +312,12 @@ impl Stage {
         node_id: NodeId,
     ) -> anyhow::Result<ExitStatus> {
         let Some(status) = self.cluster.process(node_id)?.ended(STOPS_WITHIN).await? else {
-            bail!("{node_id} still runs {STOPS_WITHIN:?} after its disk failed");
+            bail!("{node_id} did not exit within {STOPS_WITHIN:?} of its disk failure");
         };
         if status.success() {
-            bail!("{node_id} ended with {status} although its disk failed");
+            bail!("{node_id} should exit with an error after its disk failed, but exited with {status}");
         }
-        // What is left of it is an exit status.
+        // The process has been reaped, so drop its handle.
         self.cluster.forget(node_id);
         Ok(status)
     }
@@ -328,17 +332,18 @@ impl Stage {
         let disks = self.disks()?;
         disks.fill(node_id, to_the_last_byte)?;
         sleep(self.moment(1000, 3000)).await;
-        let mut how = if to_the_last_byte { "to the last byte" } else { "nearly" }.to_owned();
+        let mut how = if to_the_last_byte { "completely full" } else { "nearly full" }.to_owned();
         let ended = self.cluster.process(node_id)?.ended(Duration::ZERO).await?;
         if let Some(status) = ended {
-            // It may stop rather than write half of something; with a little space it must not.
+            // A store may exit on a completely full disk to avoid a partial write. It must keep
+            // running on a nearly full one.
             if !to_the_last_byte {
-                bail!("{node_id} ended with {status} although its disk has some space");
+                bail!("{node_id} exited with {status} although its disk had free space");
             }
-            how = format!("{how}, ended with {status}");
+            how = format!("{how}, exited with {status}");
             self.cluster.forget(node_id);
         } else if self.rng.bool() {
-            // A start needs no space either, or at least says so.
+            // Also test recovery from a crash that happened while the disk was full.
             self.cluster.kill(&[node_id])?;
             how += ", killed";
         }
@@ -350,9 +355,10 @@ impl Stage {
     }
 }
 
-/// Upgrades.
+/// Nemeses for upgrades and downgrades.
 impl Stage {
-    /// Exchanges the program of every node, one after the other in any order, in good order or by force.
+    /// Restarts every node with `version`, one at a time in random order. Each node is randomly
+    /// stopped with SIGTERM or SIGKILL.
     async fn exchange(&mut self, version: Version) -> anyhow::Result<String> {
         let mut node_ids = self.cluster.node_ids();
         self.rng.shuffle(&mut node_ids);
@@ -364,19 +370,20 @@ impl Stage {
             }
             self.cluster.node_mut(*node_id).version = version;
             self.start(&[*node_id])?;
-            self.serves().await.with_context(|| format!("{node_id} has another version"))?;
+            self.serves().await.with_context(|| format!("after changing the version of {node_id}"))?;
             sleep(self.moment(500, 2000)).await;
         }
         Ok(names(&node_ids))
     }
 
-    /// Raises the feature level, and sees that a store of the older version is refused and does no harm.
+    /// Raises the feature level, then checks that a store fails to start with the older version and
+    /// recovers with the newer one.
     async fn raise_level(&mut self) -> anyhow::Result<String> {
         let begin = Instant::now();
-        // The scheduler hears now and then what the stores know.
+        // Retry, because stores only report their supported level to the scheduler periodically.
         while let Err(error) = self.cluster.ask(&["level", "raise"]) {
             if SERVES_WITHIN < begin.elapsed() {
-                return Err(error.context("the feature level can't be raised"));
+                return Err(error.context("cannot raise the feature level"));
             }
             sleep(self.moment(300, 600)).await;
         }
@@ -385,12 +392,12 @@ impl Stage {
         self.cluster.node_mut(node_id).version = Version::Older;
         self.start(&[node_id])?;
         let Some(status) = self.cluster.process(node_id)?.ended(STOPS_WITHIN).await? else {
-            bail!("{node_id} runs with an older version than the cluster's feature level has");
+            bail!("{node_id} kept running on a version that does not support the cluster's feature level");
         };
         self.cluster.forget(node_id);
         self.cluster.node_mut(node_id).version = Version::Newer;
         self.start(&[node_id])?;
-        Ok(format!("{node_id} was refused with the older version ({status})"))
+        Ok(format!("{node_id} failed to start on the older version as expected ({status})"))
     }
 }
 

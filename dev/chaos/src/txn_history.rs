@@ -1,7 +1,8 @@
-//! What transactions did and were told, and the judgement over it.
+//! Records the history of the transactional workload and checks it.
 //!
-//! Every value says who wrote it and which amount it stands for, so that reads name the transactions that they saw. The
-//! judge is `check::transactions`; here is how values look, the sum over all accounts, and what is counted.
+//! Each value encodes its writer and an amount, so every read identifies the transaction that it
+//! observed. `check::transactions` checks snapshot isolation. This module adds the value encoding,
+//! the bank invariant on the total balance, and the counts.
 
 use std::{
     collections::BTreeMap,
@@ -17,38 +18,38 @@ use crate::{
     values::{decode, value_of},
 };
 
-/// Between these money moves; their sum never changes.
+/// The number of bank accounts. Transfers between them preserve the total balance.
 pub const ACCOUNTS: Key = 32;
 
-/// Keys altogether. Those that are no accounts are counters.
+/// The total number of keys. The keys after the accounts are counters.
 pub const KEYS: Key = 40;
 
-/// What each account has in the beginning.
+/// The initial balance of each account.
 pub const AMOUNT: i64 = 100;
 
-/// The key with this number. Their order is that of their numbers.
+/// Returns the key with the given number. Keys sort by number.
 pub fn key(number: Key) -> Bytes {
     format!("chaos/txn/{number:03}").into()
 }
 
-/// What a key holds.
+/// The decoded value of an account or counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// Who wrote it; [`NOBODY`] if nothing is there.
+    /// The transaction that wrote the value, or [`NO_WRITER`] if the key is absent.
     pub writer: Writer,
-    /// How much; 0 if nothing is there.
+    /// The balance or count, or 0 if the key is absent.
     pub amount: i64,
 }
 
 impl Held {
-    /// The bytes of the value in the key `number`.
+    /// Encodes the value for the key `number`.
     pub fn bytes(self, number: Key) -> Bytes {
         let amount = self.amount.to_be_bytes();
         let rest = value_of(&[&key(number)[..], &amount].concat(), self.writer);
         [&amount[..], &rest].concat().into()
     }
 
-    /// What these bytes in the key `number` are.
+    /// Decodes a value read from the key `number`. Returns a violation if it is corrupt.
     fn read(number: Key, found: Option<&[u8]>) -> Result<Held, Violation> {
         let Some(bytes) = found else { return Ok(Held { writer: NOBODY, amount: 0 }) };
         let key = key(number);
@@ -62,16 +63,17 @@ impl Held {
     }
 }
 
-/// How much transactions did.
+/// Transaction counts for a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct TxnCounts {
-    /// Those that changed something and were acknowledged.
+    /// The number of acknowledged commits of read-write transactions.
     pub transactions: u64,
-    /// Those that were certainly not committed: conflicts, deadlocks, and time that ran out.
+    /// The number of transactions that definitely did not commit, for example after a conflict,
+    /// deadlock or timeout.
     pub transactions_aborted: u64,
-    /// Those whose client died or heard nothing.
+    /// The number of indeterminate commits, where the client crashed or received no response.
     pub transactions_unknown: u64,
-    /// Snapshots of all keys that were read.
+    /// The number of snapshot reads of all keys.
     pub snapshots: u64,
 }
 
@@ -81,56 +83,60 @@ struct State {
     counts: TxnCounts,
 }
 
-/// Notes transactions. Clones share what they note.
+/// Records transactions. Clones share the same history.
 #[derive(Clone, Debug)]
 pub struct TxnRecorder {
     state: Arc<Mutex<State>>,
-    /// Takes violations that show at once.
+    /// Receives violations that are detected without analysing the history.
     monitor: Monitor,
 }
 
 impl TxnRecorder {
-    /// An empty history. What shows at once is reported to `monitor`.
+    /// Creates an empty history. Corrupt values are reported to `monitor`.
     pub fn new(monitor: Monitor) -> TxnRecorder {
         TxnRecorder { state: Arc::default(), monitor }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no task panics while it holds the history")
+        self.state.lock().expect("history mutex poisoned")
     }
 
-    /// What must be seen by whoever asks for a timestamp from now on.
+    /// Returns the highest acknowledged commit timestamp. Every timestamp requested after this call
+    /// must see that commit.
     pub fn newest_commit(&self) -> u64 {
         self.state().all.newest_commit()
     }
 
-    /// `ts` was asked for after [`TxnRecorder::newest_commit`].
+    /// Records the timestamp `ts`, which was requested after [`TxnRecorder::newest_commit`]
+    /// returned `newest_commit`.
     pub fn timestamp(&self, newest_commit: u64, ts: u64) {
         self.state().all.timestamp(newest_commit, ts);
     }
 
-    /// A transaction begins.
+    /// Records the start of a transaction and returns its id.
     pub fn begin(&self, newest_commit: u64, start_ts: u64) -> Writer {
         let mut state = self.state();
         state.all.timestamp(newest_commit, start_ts);
         state.all.begin(start_ts)
     }
 
-    /// What the key `number` was found to hold, by a read for an update: as of when, is the server's affair. `None`, and a
-    /// violation, if nobody wrote such bytes.
+    /// Decodes a value from the key `number` without recording a snapshot read. This suits locking
+    /// reads, whose read timestamp is unknown. Reports a violation and returns `None` if the value
+    /// is corrupt.
     pub fn held(&self, number: Key, found: Option<&[u8]>) -> Option<Held> {
         let held = Held::read(number, found);
         held.map_err(|violation| self.monitor.report(violation)).ok()
     }
 
-    /// What the key `number` held at `ts`.
+    /// Records a snapshot read of the key `number` at `ts`. Returns `None` if the value is corrupt.
     pub fn read(&self, ts: u64, number: Key, found: Option<&[u8]>) -> Option<Held> {
         let held = self.held(number, found)?;
         self.state().all.read(ts, number, held.writer);
         Some(held)
     }
 
-    /// What all keys held at `ts`. Returns who had written them last; `None` if something is damaged.
+    /// Records a read of all keys at `ts` and checks the total balance. Returns the last writer of
+    /// each key, or `None` if a value is corrupt.
     pub fn snapshot(&self, ts: u64, found: &[Option<Bytes>]) -> Option<BTreeMap<Key, Writer>> {
         let mut writers = BTreeMap::new();
         let mut sum = 0;
@@ -142,20 +148,21 @@ impl TxnRecorder {
         self.state().counts.snapshots += 1;
         let wanted = i64::from(ACCOUNTS) * AMOUNT;
         if sum != wanted {
-            let what = format!("all accounts together had {sum} at {ts}, not {wanted}");
-            self.state().all.report("money is neither made nor lost", what);
+            let what = format!("the total balance at timestamp {ts} is {sum}, expected {wanted}");
+            self.state().all.report("the total balance is constant", what);
         }
         Some(writers)
     }
 
-    /// The commit of a transaction is about to be sent.
+    /// Records that a transaction is about to send its commit. `changes` pairs each written key
+    /// with the writer it overwrites.
     pub fn sent(&self, writer: Writer, changes: &[(Key, Writer)]) {
         let mut state = self.state();
         state.counts.transactions_unknown += 1;
         state.all.sent(writer, changes);
     }
 
-    /// It was committed.
+    /// Records an acknowledged commit.
     pub fn committed(&self, writer: Writer, commit_ts: u64) {
         let mut state = self.state();
         state.counts.transactions_unknown -= 1;
@@ -163,14 +170,14 @@ impl TxnRecorder {
         state.all.committed(writer, commit_ts);
     }
 
-    /// The commit failed. Unless it was refused for certain, it stays open.
+    /// Records a failed commit. The transaction stays indeterminate unless the failure is definite.
     pub fn failed(&self, writer: Writer, failure: &Failure) {
         if failure.is_certain() {
             self.aborted(writer);
         }
     }
 
-    /// It was rolled back.
+    /// Records that a transaction was rolled back.
     pub fn aborted(&self, writer: Writer) {
         let mut state = self.state();
         state.counts.transactions_unknown -= 1;
@@ -178,18 +185,19 @@ impl TxnRecorder {
         state.all.aborted(writer);
     }
 
-    /// Takes note of something that is wrong by itself.
+    /// Reports a violation to the monitor.
     pub fn report(&self, what: String) {
         self.monitor.report(Violation::Misbehaved(what));
     }
 
-    /// How much was done so far.
+    /// Returns the current transaction counts.
     pub fn counts(&self) -> TxnCounts {
         self.state().counts
     }
 
-    /// Asks the judge. `last` is a snapshot after everything: its timestamp, and who had written what it found. Without one,
-    /// only what showed at once is known.
+    /// Runs the snapshot isolation checker. `last` is the timestamp of the final snapshot and the
+    /// last writer of each key in it. Without a final snapshot, only the anomalies already detected
+    /// are returned.
     pub fn judge(&self, last: Option<&(u64, BTreeMap<Key, Writer>)>) -> Judgement {
         let mut state = self.state();
         match last {
@@ -198,7 +206,7 @@ impl TxnRecorder {
         }
     }
 
-    /// All transactions, a line each.
+    /// Formats the history with one transaction per line.
     pub fn written_out(&self) -> String {
         self.state().all.lines().map(|line| line + "\n").collect()
     }
@@ -215,10 +223,10 @@ mod tests {
         assert_eq!(Held::read(1, Some(&bytes)), Ok(held));
         let nothing = Held { writer: NOBODY, amount: 0 };
         assert_eq!(Held::read(1, None), Ok(nothing));
-        assert!(Held::read(2, Some(&bytes)).is_err(), "of another key");
+        assert!(Held::read(2, Some(&bytes)).is_err(), "a value of another key should be corrupt");
         let other = [&4_i64.to_be_bytes()[..], &bytes[8..]].concat();
-        assert!(Held::read(1, Some(&other)).is_err(), "of another amount");
-        assert!(Held::read(1, Some(&bytes[..7])).is_err(), "torn");
+        assert!(Held::read(1, Some(&other)).is_err(), "a value with a changed amount should be corrupt");
+        assert!(Held::read(1, Some(&bytes[..7])).is_err(), "a torn value should be corrupt");
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Transactions on a cluster: money moves between accounts, counters are raised, and somebody looks at everything.
+//! The transactional workload: bank transfers, counter increments, and snapshot reads of all keys.
 //!
-//! Every change replaces what the transaction has read, so that a lost commit and a lost update show, and the sum of all
-//! accounts never changes, so that half a transaction does. Transactions are optimistic or pessimistic, and commit in one phase,
-//! asynchronously or in two. Some are taken back, and some clients die with their locks in place: others must end what they
-//! left. Old versions are removed all the time.
+//! Every write is a read-modify-write, which exposes lost commits and lost updates. The total
+//! balance is constant, which exposes partially applied transactions. Transactions are optimistic
+//! or pessimistic, and use 1PC, async commit or 2PC. Some roll back, and some clients crash and
+//! leave locks for others to resolve. MVCC GC runs throughout.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,28 +24,31 @@ use crate::{
     txns::{CommitMode, Locking, Look, Txn, Txns},
 };
 
-/// Accounts that many transactions go to.
+/// The number of hot accounts.
 const HOT_ACCOUNTS: Key = 4;
 
-/// Keys of one transaction at most, but in the beginning.
+/// The maximum number of keys in a transfer.
 const KEYS_AT_ONCE: usize = 5;
 
-/// Keys that are written at once in the beginning.
+/// The number of keys per transaction during initialisation.
 const FILLED_AT_ONCE: usize = 8;
 
-/// How long a transaction may take before its client dies: longer than any store stands still or is cut off.
+/// The timeout after which a client abandons its transaction. It is longer than any injected pause
+/// or partition.
 const LIFE_MAX: Duration = Duration::from_secs(30);
 
-/// How soon clients die that die while they commit.
+/// The maximum delay between the start of a commit and a simulated client crash.
 const DEATH_MAX: Duration = Duration::from_millis(20);
 
-/// How often everything is looked at to end what lies around, so that a safe point may follow.
+/// The interval between the snapshot reads that resolve leftover locks, so that the GC safe point
+/// can advance.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// The safe point is so far behind: longer than a transaction lives, and than its last request may be held up somewhere.
+/// How far the GC safe point lags. It exceeds the lifetime of a transaction plus any delay of its
+/// last request.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The running transactions.
+/// A running transactional workload.
 #[derive(Debug)]
 pub struct TxnLoad {
     stop: watch::Sender<bool>,
@@ -53,8 +56,8 @@ pub struct TxnLoad {
 }
 
 impl TxnLoad {
-    /// Starts `tasks_per_client` tasks for each of `clients`. All keys must have been filled. `seed` decides what they do, not
-    /// how it interleaves.
+    /// Starts `tasks_per_client` tasks for each client. The keys must have been initialised with
+    /// [`fill`]. `seed` determines the operations but not their interleaving.
     pub fn start<T: Txns>(
         clients: &[T],
         tasks_per_client: u16,
@@ -78,21 +81,22 @@ impl TxnLoad {
         TxnLoad { stop, tasks }
     }
 
-    /// Stops it. Transactions under way are ended first. Returns what failed before.
+    /// Waits for in-flight transactions and stops the workload. Returns the failures up to the time
+    /// of this call.
     pub async fn stop(mut self) -> Tally {
         self.stop.send_replace(true);
         let mut tally = Tally::default();
         while let Some(done) = self.tasks.join_next().await {
-            tally.add(done.expect("no task of the load panics"));
+            tally.add(done.expect("workload task panicked"));
         }
         tally
     }
 }
 
-/// Gives every key its first value, if it has none.
+/// Writes the initial value of every key that does not exist yet.
 ///
 /// # Errors
-/// Not all have one yet; may be called again.
+/// Returns an error if a transaction fails. It is safe to call this again.
 pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> Answer<()> {
     let numbers: Vec<Key> = (0..KEYS).collect();
     for numbers in numbers.chunks(FILLED_AT_ONCE) {
@@ -114,10 +118,10 @@ pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> Answer<()> {
     Ok(())
 }
 
-/// Looks at all keys as of now. Returns the timestamp, and what they held then.
+/// Reads all keys at a fresh timestamp. Returns the timestamp and the last writer of each key.
 ///
 /// # Errors
-/// They could not be read in time.
+/// Returns an error if the read fails or a value is corrupt.
 pub async fn look<T: Txns>(
     txns: &T,
     recorder: &TxnRecorder,
@@ -127,11 +131,11 @@ pub async fn look<T: Txns>(
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let (ts, found) = txns.look(&keys, how).await?;
     recorder.timestamp(newest, ts);
-    let damaged = || Failure::Unknown("a value is damaged".into());
+    let damaged = || Failure::Unknown("corrupt value".into());
     Ok((ts, recorder.snapshot(ts, &found).ok_or_else(damaged)?))
 }
 
-/// Commits, and notes how it ended.
+/// Commits a transaction and records the outcome.
 async fn commit<T: Txn>(
     txn: T,
     recorder: &TxnRecorder,
@@ -141,7 +145,7 @@ async fn commit<T: Txn>(
     recorder.sent(writer, changes);
     match txn.commit().await {
         Ok(Some(commit_ts)) => recorder.committed(writer, commit_ts),
-        Ok(None) => recorder.report(format!("transaction {writer} had nothing to write, it says")),
+        Ok(None) => recorder.report(format!("transaction {writer} has writes, but its commit reported it as read-only")),
         Err(failure) => {
             recorder.failed(writer, &failure);
             return Err(failure);
@@ -150,8 +154,10 @@ async fn commit<T: Txn>(
     Ok(())
 }
 
-/// Moves the safe point. Whoever looks at everything ends the locks of all transactions that may have committed before; only
-/// then may go what decides them.
+/// Advances the GC safe point periodically.
+///
+/// A snapshot read of all keys resolves the locks of transactions that may have committed before
+/// its timestamp. Only then may GC remove the records that decide those transactions.
 async fn let_go<T: Txns>(
     txns: T,
     recorder: TxnRecorder,
@@ -169,7 +175,7 @@ async fn let_go<T: Txns>(
             safe_point = Some(ts);
         }
         if let Some(ts) = safe_point {
-            // If it fails, the next one goes further.
+            // After a failure, the next update advances the safe point further.
             tally.take(txns.let_go(ts).await, &stopped);
         }
         let _ = timeout(LOOK_EVERY, stopped.wait_for(|stopped| *stopped)).await;
@@ -185,11 +191,11 @@ struct Task<T> {
     stopped: watch::Receiver<bool>,
 }
 
-/// What becomes of a transaction that is ready to commit.
+/// How a transaction ends after it has buffered its writes.
 enum End {
     Commit,
     TakenBack,
-    /// Its client dies so soon after it has begun to commit.
+    /// The client crashes this long after it starts to commit.
     Death(Duration),
 }
 
@@ -212,12 +218,13 @@ impl<T: Txns> Task<T> {
         tally
     }
 
-    /// One account gives to some others. Sometimes one more is only locked.
+    /// Transfers money from one account to several others. Sometimes one of the accounts is only
+    /// locked, not written.
     async fn transfer(&mut self) -> Answer<()> {
         let count = if self.rng.u32(0..4) < 3 { 2 } else { self.rng.usize(3..=KEYS_AT_ONCE) };
         let mut accounts: Vec<Key> = Vec::new();
         while accounts.len() < count {
-            // Hot ones lie in different regions.
+            // The hot accounts are evenly spaced, so that they fall into different regions.
             let account = match self.rng.u32(0..4) {
                 0 => self.rng.u32(0..HOT_ACCOUNTS) * (ACCOUNTS / HOT_ACCOUNTS),
                 _ => self.rng.u32(0..ACCOUNTS),
@@ -234,7 +241,7 @@ impl<T: Txns> Task<T> {
         self.change(&changes).await
     }
 
-    /// One counter is raised.
+    /// Increments a random counter.
     async fn step(&mut self) -> Answer<()> {
         let counter = self.rng.u32(ACCOUNTS..KEYS);
         self.change(&[(counter, 1)]).await
@@ -246,20 +253,22 @@ impl<T: Txns> Task<T> {
         let mode = modes[self.rng.usize(0..modes.len())];
         let end = match (locking, self.rng.u32(0..4000)) {
             (_, 0..100) => End::TakenBack,
-            // Whoever wants a key of theirs waits for seconds; with a pessimistic one, for many.
+            // Crashes are rare, because the leftover locks block other transactions for seconds.
+            // Pessimistic locks block them the longest.
             (Locking::Pessimistic, 100) | (Locking::Optimistic, 100..112) => {
                 End::Death(DEATH_MAX.mul_f64(self.rng.f64()))
             }
             _ => End::Commit,
         };
         let changing = change(&self.txns, &self.recorder, by, locking, mode, end);
-        // A client without patience dies as well.
-        let late = |_| Err(Failure::Unknown(format!("not done after {LIFE_MAX:?}")));
+        // A timeout drops the transaction, which also acts as a client crash.
+        let late = |_| Err(Failure::Unknown(format!("transaction timed out after {LIFE_MAX:?}")));
         timeout(LIFE_MAX, changing).await.unwrap_or_else(late)
     }
 }
 
-/// Adds to the amounts of some keys. Those that get nothing are locked and not written.
+/// Runs a transaction that adds a delta to each key. A key with a delta of 0 is locked but not
+/// written.
 async fn change<T: Txns>(
     txns: &T,
     recorder: &TxnRecorder,
@@ -293,7 +302,8 @@ async fn change<T: Txns>(
     }
 }
 
-/// Reads and writes the keys. Returns what was replaced.
+/// Reads the keys and buffers their new values. Returns each written key with the writer that it
+/// overwrites.
 async fn prepare<T: Txn>(
     txn: &mut T,
     recorder: &TxnRecorder,
@@ -309,10 +319,10 @@ async fn prepare<T: Txn>(
         };
         let held = match locking {
             Locking::Optimistic => recorder.read(txn.start_ts(), number, found.as_deref()),
-            // The newest, and nobody says as of when.
+            // A locking read returns the latest value, so there is no snapshot timestamp to record.
             Locking::Pessimistic => recorder.held(number, found.as_deref()),
         };
-        let held = held.ok_or_else(|| Failure::Unknown("a value is damaged".into()))?;
+        let held = held.ok_or_else(|| Failure::Unknown("corrupt value".into()))?;
         if by != 0 {
             changes.push((number, held.writer));
             let value = Held { writer, amount: held.amount + by }.bytes(number);
@@ -332,7 +342,7 @@ mod tests {
         txns::fake::{FakeTxns, Fault},
     };
 
-    /// Loads a fake with `fault` until much was done, looks at everything, and asks the judge.
+    /// Runs the workload against a fake with `fault`, reads a final snapshot, and runs the checker.
     async fn judge(fault: Fault) -> (TxnRecorder, Judgement) {
         let txns = FakeTxns::new(fault);
         let monitor = Monitor::default();
@@ -381,7 +391,7 @@ mod tests {
     #[tokio::test]
     async fn planted_halves_are_found() {
         let (_, judgement) = judge(Fault::HalvesCommits).await;
-        let is_sum = |property: &str| property == "money is neither made nor lost";
+        let is_sum = |property: &str| property == "the total balance is constant";
         assert!(judgement.anomalies.iter().any(|found| is_sum(found.property)));
         assert!(!judgement.lost.is_empty());
     }
@@ -389,7 +399,7 @@ mod tests {
     #[tokio::test]
     async fn planted_commits_of_what_was_refused_are_found() {
         let (_, judgement) = judge(Fault::CommitsWhatItRefuses).await;
-        let is_it = |property: &str| property == "what was rolled back never happens";
+        let is_it = |property: &str| property == "rolled-back transactions never take effect";
         assert!(judgement.anomalies.iter().any(|found| is_it(found.property)));
     }
 

@@ -1,5 +1,7 @@
-//! The few calls of transactions that chaos makes. What [`kv`](crate::kv) says about failures holds here too: a commit that
-//! was refused has not happened and never will.
+//! The transactional interface that the workloads use.
+//!
+//! Failures are classified as in [`kv`](crate::kv). A rejected commit has not taken effect and
+//! never will.
 
 use std::future::Future;
 
@@ -8,64 +10,66 @@ pub use client::txn::{CommitMode, Locking};
 
 use crate::kv::Answer;
 
-/// How several keys are read as of one moment.
+/// The request type used to read several keys from one snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Look {
-    /// One after the other.
+    /// One get per key.
     Gets,
-    /// In one request.
+    /// A single batch get.
     Batch,
-    /// As the range from the first to the last.
+    /// A scan from the first key to the last.
     Scan,
 }
 
-/// Transactions on one cluster. Clones share the connection.
+/// A transactional client for one cluster. Clones share the connection.
 pub trait Txns: Clone + Send + Sync + 'static {
-    /// One of them.
+    /// The transaction type.
     type Txn: Txn;
 
-    /// Begins one. It commits in not fewer phases than `mode`.
+    /// Begins a transaction. Its commit uses `mode`, or falls back to a mode with more phases.
     fn begin(
         &self,
         locking: Locking,
         mode: CommitMode,
     ) -> impl Future<Output = Answer<Self::Txn>> + Send;
 
-    /// A timestamp of now, and what `keys` held at it: sorted, and all that lie between the first and the last.
+    /// Reads `keys` at a fresh timestamp, and returns the timestamp and the values. `keys` must be
+    /// sorted, and must include every existing key between the first and the last.
     fn look(
         &self,
         keys: &[Bytes],
         how: Look,
     ) -> impl Future<Output = Answer<(u64, Vec<Option<Bytes>>)>> + Send;
 
-    /// Lets go of versions that only reads below `safe_point` need.
+    /// Advances the GC safe point to `safe_point`.
     fn let_go(&self, safe_point: u64) -> impl Future<Output = Answer<()>> + Send;
 }
 
-/// A transaction under way. Dropped, it is that of a client that died.
+/// An open transaction. Dropping it simulates a client crash.
 pub trait Txn: Send + Sync + 'static {
-    /// As of when it reads.
+    /// Returns the start timestamp.
     fn start_ts(&self) -> u64;
 
-    /// The value of `key` at its start.
+    /// Reads `key` at the start timestamp.
     fn get(&self, key: Bytes) -> impl Future<Output = Answer<Option<Bytes>>> + Send;
 
-    /// The value of `key`, which nobody else may change until the commit. Optimistic ones give that of their start.
+    /// Reads `key` and locks it against concurrent writes until the commit. An optimistic
+    /// transaction reads at its start timestamp.
     fn get_for_update(&mut self, key: Bytes) -> impl Future<Output = Answer<Option<Bytes>>> + Send;
 
-    /// Sets `key` with the commit.
+    /// Buffers a write of `key` until the commit.
     fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Answer<()>> + Send;
 
-    /// Commits. Returns when, unless there was nothing to write.
+    /// Commits the transaction. Returns the commit timestamp, or `None` if there were no writes.
     fn commit(self) -> impl Future<Output = Answer<Option<u64>>> + Send;
 
-    /// Gives it up.
+    /// Rolls the transaction back.
     fn rollback(self);
 }
 
 #[cfg(test)]
 pub(crate) mod fake {
-    //! Transactions in memory, which can be told to break their promises.
+    //! An in-memory transactional store with injectable bugs, for testing the checker.
 
     use std::{
         collections::BTreeMap,
@@ -75,22 +79,22 @@ pub(crate) mod fake {
     use super::*;
     use crate::kv::Failure;
 
-    /// What the fake does wrong.
+    /// The bug that the fake exhibits.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) enum Fault {
         #[default]
         None,
-        /// Acknowledges every fiftieth commit without doing it.
+        /// Acknowledges every fiftieth commit without applying it.
         ForgetsCommits,
-        /// Of every fiftieth commit, does only the first key.
+        /// Applies only the first key of every fiftieth commit.
         HalvesCommits,
-        /// Does every fiftieth commit, and says that it was refused.
+        /// Applies every fiftieth commit, but reports it as rejected.
         CommitsWhatItRefuses,
-        /// Does not mind who has changed a key in between.
+        /// Skips the write conflict check.
         IgnoresConflicts,
-        /// Reads what is there now, whatever the moment.
+        /// Reads the latest values instead of the snapshot.
         ReadsNow,
-        /// Answers no commit, and does half of them.
+        /// Reports every commit as indeterminate, and applies half of them.
         AnswersNothing,
     }
 
@@ -137,7 +141,7 @@ pub(crate) mod fake {
         txns: FakeTxns,
         start_ts: u64,
         locking: Locking,
-        /// What is written, and since when nobody else may have changed it.
+        /// The buffered writes.
         writes: BTreeMap<Bytes, Bytes>,
         since: BTreeMap<Bytes, u64>,
     }
@@ -203,7 +207,7 @@ pub(crate) mod fake {
                 versions.is_some_and(|versions| versions.range(since + 1..).next().is_some())
             };
             if fault != Fault::IgnoresConflicts && self.writes.keys().any(is_newer) {
-                return Err(Failure::Conflict("planted".into()));
+                return Err(Failure::Conflict("write conflict".into()));
             }
             let commit_ts = state.tick();
             state.commits += 1;
@@ -219,9 +223,9 @@ pub(crate) mod fake {
             }
             match fault {
                 Fault::CommitsWhatItRefuses if is_fiftieth => {
-                    Err(Failure::Refused("planted".into()))
+                    Err(Failure::Refused("injected failure".into()))
                 }
-                Fault::AnswersNothing => Err(Failure::Unknown("planted".into())),
+                Fault::AnswersNothing => Err(Failure::Unknown("injected failure".into())),
                 _ => Ok(Some(commit_ts)),
             }
         }

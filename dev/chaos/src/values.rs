@@ -7,10 +7,11 @@ use bytes::Bytes;
 
 use crate::monitor::Violation;
 
-/// Keys that begin with this have large values only: to fill a disk quickly.
+/// The prefix of keys whose values are always large. These keys fill a disk quickly.
 pub const LARGE: &str = "chaos/large/";
 
-/// The value of write `sequence` of `key`: most are small, some have kilobytes, few exceed a hundred of them.
+/// Returns the deterministic value for write number `sequence` of `key`. Most values are under 256
+/// bytes, about 6% are 4 to 16 KiB, and one in 256 is 128 KiB.
 pub fn value_of(key: &[u8], sequence: u64) -> Bytes {
     let mut rng =
         fastrand::Rng::with_seed(fingerprint(key) ^ sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -30,7 +31,7 @@ pub fn value_of(key: &[u8], sequence: u64) -> Bytes {
 /// Returns the sequence number of the write that produced `found`, or `None` for an absent key.
 ///
 /// # Errors
-/// [`Violation::Corrupt`] if no write produces these bytes.
+/// Returns [`Violation::Corrupt`] if no write produces these bytes.
 pub fn decode(key: &Bytes, found: Option<&[u8]>) -> Result<Option<u64>, Violation> {
     let Some(bytes) = found else { return Ok(None) };
     let sequence = bytes.first_chunk().copied().map(u64::from_be_bytes);
@@ -38,7 +39,7 @@ pub fn decode(key: &Bytes, found: Option<&[u8]>) -> Result<Option<u64>, Violatio
     sequence.map(Some).ok_or_else(|| Violation::Corrupt { key: key.clone(), len: bytes.len() })
 }
 
-/// FNV-1a: enough to tell keys apart, and the same in every run.
+/// Hashes a key with FNV-1a, which is stable across runs and good enough to tell keys apart.
 fn fingerprint(key: &[u8]) -> u64 {
     key.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)

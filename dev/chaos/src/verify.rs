@@ -13,31 +13,32 @@ use crate::{
     probe::PROBE_KEY,
 };
 
-/// The task number of the harness's own operations in the history.
+/// The task id of the harness's own operations in the history.
 pub const HARNESS_TASK: u16 = 2000;
 
 /// The prefix of every raw key of a run.
 const PREFIX: &[u8] = b"chaos/";
 
-/// Pairs per scan request. A page of the largest values must fit in one response.
+/// The number of pairs per scan request. A page of the largest values must fit in one response.
 const PAGE: u32 = 64;
 
 /// The number of gets in flight.
 const CONCURRENT_GETS: usize = 32;
 
-/// What can still happen to writes with an unknown outcome.
+/// Whether indeterminate writes can still take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pending {
-    /// A process that received them still runs, so they may apply later.
+    /// A process that received the writes is still running, so they may apply later.
     MayApply,
-    /// The only store has crashed since, so their outcome is final.
+    /// The only store has crashed since the writes were sent, so their outcome is final.
     Final,
 }
 
-/// Returns the content of every key in the history. Reports unknown keys, and scans that disagree with gets.
+/// Returns the content of every key in the history. Reports unexpected keys, and scans that
+/// disagree with gets.
 ///
 /// # Errors
-/// A read failed.
+/// Returns an error if a read fails.
 pub async fn read_back(
     kv: &impl Kv,
     recorder: &Recorder,
