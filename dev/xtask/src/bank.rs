@@ -1,8 +1,10 @@
-//! Money moves between accounts, by clients of other people, while regions split, and stores and schedulers are killed.
+//! The bank test: third-party clients transfer money between accounts while regions split and
+//! stores and schedulers are killed.
 //!
-//! client-go is an ordinary Go module here, and tikv-client-java comes from Maven's registry. Each is used by a small program of
-//! ours in `tests/clients`; `tests/clients/bank.py` has the cluster and the kills. Before that each moves some on an encrypted
-//! cluster. A machine without a language has less to run, and the summary says so.
+//! The clients are client-go, fetched as a Go module, and tikv-client-java, fetched from Maven
+//! Central. Each is driven by a small program in `tests/clients`. `tests/clients/bank.py` runs the
+//! cluster and injects the kills. Each client first runs some transfers against a TLS cluster. If a
+//! language toolchain is missing, that client is skipped and the summary reports it.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -14,15 +16,16 @@ use crate::{
 
 const VERSION_LIMIT: Duration = Duration::from_secs(60);
 
-/// So many transfers show that a client works with an encrypted cluster.
+/// The number of transfers to run against the TLS cluster.
 const ENCRYPTED: u64 = 100;
 
-/// A client and its program.
+/// A third-party client and the recipe for building its test program.
 struct Client {
     name: &'static str,
-    /// What it takes to build the program, with an argument that makes it say its version.
+    /// The build tool, and the argument that prints its version.
     tool: [&'static str; 2],
-    /// Builds the program of the source in the first folder into the second one. Returns how it is run.
+    /// Builds the test program from a source directory into an output directory. Returns the
+    /// command line that runs it.
     build: fn(&Path, &Path) -> anyhow::Result<Vec<String>>,
 }
 
@@ -31,13 +34,14 @@ const CLIENTS: [Client; 2] = [
     Client { name: "tikv-client-java", tool: ["mvn", "--version"], build: java },
 ];
 
-/// Runs all that this machine has the languages for, against the default release build.
+/// Runs the bank test against the default release build, with every client whose toolchain is
+/// installed.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::product(root, Engine::Default)?;
     let (mut programs, mut missing) = (Vec::new(), Vec::new());
     for Client { name, tool: [tool, version], build } in CLIENTS {
         if capture(limited(VERSION_LIMIT, tool).arg(version)).is_err() {
-            missing.push(format!("there is no {tool} for {name}"));
+            missing.push(format!("{name} needs {tool}, which is not installed"));
             continue;
         }
         let folder = cache("clients")?.join(format!("bank-{name}"));

@@ -1,8 +1,10 @@
-//! `cargo xtask campaign`: every proof at length, as before a release, and one table of what was executed.
+//! `cargo xtask campaign`: the pre-release soak run of all test suites, with a table of the
+//! results.
 //!
-//! Without a time each proof has its whole length. With one, what can be shortened shares the time that is left in
-//! proportion to its whole length; this is reckoned anew before each proof, so that a slow machine does less and is not
-//! late. A proof that fails does not keep the others from running.
+//! Without a time limit, every suite runs at full length. With a limit, the scalable suites share
+//! the remaining time in proportion to their full length. The shares are recomputed before each
+//! suite, so a slow machine does less work instead of overrunning. A failed suite does not stop the
+//! others.
 
 use std::{path::Path, time::Duration};
 
@@ -22,23 +24,25 @@ use crate::{
 /// Arguments of `cargo xtask campaign`.
 #[derive(Debug, Args)]
 pub(crate) struct CampaignArgs {
-    /// End after about so many minutes [default: every proof has its whole length].
+    /// Scale the suites to finish in about this many minutes [default: run every suite at full
+    /// length].
     #[arg(long, value_name = "N")]
     minutes: Option<u64>,
-    /// The first seed of the simulator: what the table of the last campaign ends with.
+    /// The first simulator seed. Each campaign prints the value to use for the next one.
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
-    /// Only this proof; may be repeated.
-    #[arg(long, value_name = "PROOF")]
+    /// Run only this suite. May be repeated.
+    #[arg(long, value_name = "SUITE")]
     only: Vec<String>,
 }
 
-/// A proof and its whole length.
+/// A test suite of the campaign.
 struct Proof {
     name: &'static str,
-    /// How much of it is run: rounds, kills, seeds. 1: it can't be shortened.
+    /// The full amount of work in rounds, kills or seeds. A value of 1 means that the suite cannot
+    /// be scaled down.
     whole: u64,
-    /// About how long that takes on two cores.
+    /// The approximate duration at full length on two cores.
     minutes: u64,
     run: Runner,
 }
@@ -51,21 +55,22 @@ impl Proof {
     }
 }
 
-/// What a proof gets in one campaign.
+/// The work and time allotted to a suite in one campaign.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Share {
-    /// Rounds, kills, seeds.
+    /// The number of rounds, kills or seeds to run.
     amount: u64,
-    /// Time, if that is bounded.
+    /// The time budget, or `None` if the campaign has no time limit.
     minutes: Option<f64>,
-    /// The first seed.
+    /// The first simulator seed.
     from: u64,
 }
 
-/// The time from one loss of the leading scheduler to the next.
+/// The interval between scheduler leader faults.
 const LOSS_EVERY: Duration = Duration::from_secs(20);
 
-/// What can end in time by itself comes last.
+/// All suites, in execution order. The simulator suites come last because they can stop at a
+/// deadline.
 const PROOFS: &[Proof] = &[
     Proof::new("builds", 1, 30, |root, _| builds(root)),
     Proof::new("test", 10, 50, |root, share| checks::test_at_length(root, share.amount)),
@@ -104,17 +109,17 @@ const PROOFS: &[Proof] = &[
     Proof::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),
 ];
 
-/// Runs the proofs that `args` select.
+/// Runs the suites selected by `args`.
 pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
     let is_known = |name: &String| PROOFS.iter().any(|proof| proof.name == name);
     if let Some(unknown) = args.only.iter().find(|name| !is_known(name)) {
         let names: Vec<_> = PROOFS.iter().map(|proof| proof.name).collect();
-        bail!("no proof has the name {unknown}: they are {}", names.join(", "));
+        bail!("unknown suite {unknown}: expected one of {}", names.join(", "));
     }
     let is_chosen =
         |proof: &&Proof| args.only.is_empty() || args.only.iter().any(|name| name == proof.name);
     let chosen: Vec<&Proof> = PROOFS.iter().filter(is_chosen).collect();
-    let mut table = "| proof | executed | minutes | |\n|---|---|---|---|\n".to_owned();
+    let mut table = "| suite | executed | minutes | result |\n|---|---|---|---|\n".to_owned();
     let (begin, mut next, mut failed) = (now(), args.from, 0);
     for (index, proof) in chosen.iter().enumerate() {
         println!("\n=== {}", proof.name);
@@ -125,7 +130,7 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
         let result = (proof.run)(root, share);
         let minutes = (now() - started).as_secs_f64() / 60.0;
         let (executed, verdict) = match &result {
-            Ok(executed) if executed.count == 0 => (executed.to_string(), "**nothing proved**"),
+            Ok(executed) if executed.count == 0 => (executed.to_string(), "**nothing executed**"),
             Ok(executed) => (executed.to_string(), "passed"),
             Err(error) => (format!("{error:#}").replace(['\n', '|'], " "), "**FAILED**"),
         };
@@ -139,14 +144,15 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
             Err(_) => failed += 1,
         }
     }
-    println!("\n{table}\nThe next campaign begins with `--from {next}`.");
-    if failed == 0 { Ok(()) } else { bail!("{failed} of the proofs failed") }
+    println!("\n{table}\nStart the next campaign with `--from {next}`.");
+    if failed == 0 { Ok(()) } else { bail!("{failed} of the suites failed") }
 }
 
-/// What the names of proofs begin with that take seeds from `--from` on.
+/// The name prefix of the simulator suites, which consume seeds starting at `--from`.
 const SIMULATED: &str = "sim";
 
-/// What the first of `proofs` gets if all of them are to end within `left` minutes.
+/// Returns the budget of the first of `suites`, such that all of them finish within `remaining`
+/// minutes.
 fn share(proofs: &[&Proof], left: Option<f64>, from: u64) -> Share {
     let Proof { whole, minutes, .. } = *proofs[0];
     let Some(left) = left else { return Share { amount: whole, minutes: None, from } };
@@ -155,19 +161,19 @@ fn share(proofs: &[&Proof], left: Option<f64>, from: u64) -> Share {
         some.map(|proof| proof.minutes as f64).sum::<f64>()
     };
     let part = ((left - sum(true)).max(0.0) / sum(false)).min(1.0);
-    // Without anything to shorten the part is no number.
+    // Fixed suites always run in full. If no suite is scalable, the division above is by zero.
     let part = if whole == 1 { 1.0 } else { part };
     let amount = ((whole as f64 * part) as u64).max(1);
-    // In no time nothing would be run.
+    // Allow at least one minute, because a zero budget would run nothing.
     Share { amount, minutes: Some((minutes as f64 * part).max(1.0)), from }
 }
 
-/// All programs that the other proofs run.
+/// Builds all binaries that the other suites need.
 fn builds(root: &Path) -> anyhow::Result<Executed> {
     programs::product(root, Engine::Default)?;
     programs::harness(root, Harness::Fast)?;
     programs::product(root, Engine::RocksDb)?;
-    Ok(Executed::new(3, "builds: the product, with RocksDB, simulator and harness"))
+    Ok(Executed::new(3, "builds: tinykv, tinykv with RocksDB, and the test harnesses"))
 }
 
 fn store(
@@ -199,7 +205,7 @@ const GATES: [&str; 11] = [
     "backup",
 ];
 
-/// The part of its report that counts here.
+/// The fields that xtask reads from the `tinykv bench gates` report.
 #[derive(Debug, Deserialize)]
 struct GatesReport {
     gates: Vec<Gate>,
@@ -211,8 +217,8 @@ struct Gate {
     holds: Option<bool>,
 }
 
-/// Speed beside other programs. A gate that is missed is reported and fails nothing: docs/PERFORMANCE.md says which
-/// are.
+/// Runs the benchmarks against their performance targets. A missed target is reported but does not
+/// fail the suite. docs/PERFORMANCE.md lists the known misses.
 fn gates(root: &Path, share: Share) -> anyhow::Result<Executed> {
     let stages = GATES.iter().take(usize::try_from(share.amount)?);
     let mut command = limited(BUILD_LIMIT * 2, programs::product(root, Engine::Default)?);
@@ -221,7 +227,7 @@ fn gates(root: &Path, share: Share) -> anyhow::Result<Executed> {
     let hold = report.gates.iter().filter(|gate| gate.holds == Some(true)).count();
     let missed = report.gates.iter().filter(|gate| gate.holds == Some(false));
     let missed: Vec<_> = missed.map(|gate| gate.gate.as_str()).collect();
-    let what = format!("stages: {hold} gates hold, missed: {}", missed.join(", "));
+    let what = format!("stages: {hold} targets met, missed: {}", missed.join(", "));
     Ok(Executed::new(share.amount, what))
 }
 
@@ -246,13 +252,13 @@ mod tests {
         let (builds, kills, seeds) = (proof(1, 20), proof(1000, 100), proof(50_000, 50));
         let amount = |proofs: &[&Proof], left| share(proofs, Some(left), 1).amount;
         assert_eq!(amount(&[&builds, &kills, &seeds], 50.0), 1);
-        // 30 minutes for 150.
+        // 30 minutes remain for 150 minutes of scalable work.
         assert_eq!(amount(&[&kills, &builds, &seeds], 50.0), 200);
         assert_eq!(
             share(&[&seeds], Some(5.0), 1),
             Share { amount: 5000, minutes: Some(5.0), from: 1 }
         );
-        assert_eq!(amount(&[&seeds], 600.0), 50_000, "no more than the whole");
-        assert_eq!(amount(&[&kills, &seeds], -3.0), 1, "nothing is left out");
+        assert_eq!(amount(&[&seeds], 600.0), 50_000, "a suite should not exceed its full length");
+        assert_eq!(amount(&[&kills, &seeds], -3.0), 1, "every suite should run at least once");
     }
 }

@@ -1,4 +1,4 @@
-//! Proofs that are a cargo command: lints, tests, documentation.
+//! CI steps that wrap a cargo command: formatting, lints, tests and documentation.
 
 use std::path::Path;
 
@@ -24,12 +24,12 @@ pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_LIMIT);
     command.args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]);
     stream(&mut command)?;
-    Ok(Executed::new(packages(root)?, "packages without a warning"))
+    Ok(Executed::new(packages(root)?, "packages without warnings"))
 }
 
 pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_LIMIT);
-    // Private items too: the documentation that matters here is for those who work on the code.
+    // Include private items, because these docs are mainly read by contributors.
     command
         .args(["doc", "--workspace", "--no-deps", "--document-private-items"])
         .env("RUSTDOCFLAGS", "-D warnings");
@@ -37,12 +37,13 @@ pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
     Ok(Executed::new(packages(root)?, "packages documented"))
 }
 
-/// The README's test command.
+/// Runs `cargo test --workspace`, the test command given in the README.
 pub(crate) fn test(root: &Path) -> anyhow::Result<Executed> {
     test_at_length(root, 1)
 }
 
-/// Tests that run seeds, histories or states take their number from the environment. This is how many a usual run has.
+/// The environment variables that set the iteration counts of randomised tests, with their default
+/// values.
 const LENGTHS: [(&str, u64); 11] = [
     ("BACKUP_KILLS", 10),
     ("CLIENT_HISTORIES", 300),
@@ -57,7 +58,8 @@ const LENGTHS: [(&str, u64); 11] = [
     ("TXN_HISTORIES", 2_000),
 ];
 
-/// All tests, with so many times the usual number of seeds, histories and states, and every interleaving.
+/// Runs all tests with `times` the default number of seeds, histories and states. If `times` is
+/// above 1, the transaction tests also explore every interleaving.
 pub(crate) fn test_at_length(root: &Path, times: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_LIMIT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);
@@ -67,11 +69,11 @@ pub(crate) fn test_at_length(root: &Path, times: u64) -> anyhow::Result<Executed
     }
     let output = stream(&mut command)?;
     let how =
-        if 1 < times { format!(", with {times} times the usual seeds") } else { String::new() };
+        if 1 < times { format!(", with {times} times the default iterations") } else { String::new() };
     Ok(Executed::new(tests_passed(&output)?, format!("tests{how}")))
 }
 
-/// The engine contract on RocksDB, and a store on it whose syncs fail.
+/// Runs the engine conformance tests and the fsync failure tests on RocksDB.
 pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
     let contract = ["-p", "engine", "--features", "rocksdb,testing"].as_slice();
     let store = ["-p", "storage", "--features", "rocksdb", "--test", "it", "on_rocksdb"].as_slice();
@@ -83,16 +85,16 @@ pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
         let is_on_rocksdb = |line: &&str| line.contains("rocksdb") && line.ends_with("... ok");
         let found = output.lines().filter(is_on_rocksdb).count();
         if found == 0 {
-            bail!("no test has rocksdb in its name: nothing was held against it");
+            bail!("no test with rocksdb in its name passed, so RocksDB was not tested");
         }
         passed += tests_passed(&output)?;
         on_rocksdb += found;
     }
-    Ok(Executed::new(passed, format!("tests of the engines, {on_rocksdb} of them on RocksDB")))
+    Ok(Executed::new(passed, format!("engine tests, {on_rocksdb} of them on RocksDB")))
 }
 
-/// The product as users get it.
+/// Builds the default release binary.
 pub(crate) fn release(root: &Path) -> anyhow::Result<Executed> {
     programs::product(root, Engine::Default)?;
-    Ok(Executed::new(1, "build of the product"))
+    Ok(Executed::new(1, "release build"))
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask ci`: what a change can break, in every run; then those of the long proofs whose turn it is.
+//! `cargo xtask ci`: runs the mandatory steps, followed by a selection of the long steps.
 //!
-//! Each step prints what it executed and how long it took. A step that executed nothing fails, unless the machine
-//! does not allow it (no root, no loop devices): then it proves nothing, and the summary says so. The summary names what
-//! was left out as well, and why.
+//! Each step prints the work it executed and its duration. A step that executed nothing fails,
+//! unless the machine cannot run it, for example without root or loop devices. The summary lists
+//! every skipped or omitted step with the reason.
 
 mod choice;
 mod stamps;
@@ -26,24 +26,24 @@ use crate::{
 /// Arguments of `cargo xtask ci`.
 #[derive(Debug, Args)]
 pub(crate) struct CiArgs {
-    /// Leave out `cargo test --workspace`: it was run before.
+    /// Skip `cargo test --workspace`, for example because it has already been run.
     #[arg(long)]
     no_test: bool,
-    /// Only this step, whether it is its turn or not; may be repeated.
+    /// Run only this step, even if it would not be selected otherwise. May be repeated.
     #[arg(long, value_name = "STEP")]
     only: Vec<String>,
-    /// Print the steps: name, minutes, when it runs, what it proves.
+    /// List the steps with their estimated duration, trigger and description.
     #[arg(long)]
     list: bool,
-    /// Go on after a step that failed.
+    /// Continue after a step fails.
     #[arg(long)]
     keep_going: bool,
-    /// Begin no long proof that would end after so many minutes.
+    /// Do not start a long step that would finish after this many minutes.
     #[arg(long, value_name = "N", default_value_t = 30)]
     minutes: u64,
 }
 
-/// Runs the steps that `args` select.
+/// Runs the steps selected by `args`.
 pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     if args.list {
         for Step { name, what, minutes, layer, .. } in STEPS {
@@ -58,7 +58,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     if let Some(unknown) =
         args.only.iter().find(|name| STEPS.iter().all(|step| step.name != **name))
     {
-        bail!("no step has the name {unknown}; see cargo xtask ci --list");
+        bail!("unknown step {unknown}; see cargo xtask ci --list");
     }
     let mut run = Run {
         root,
@@ -94,12 +94,12 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Whether a step has failed after which nothing is run.
+    /// Returns true if a step has failed and `--keep-going` is not set.
     fn is_over(&self) -> bool {
         0 < self.failed && !self.keep_going
     }
 
-    /// Runs these steps, one after the other.
+    /// Runs `steps` in order.
     fn all<'s>(&mut self, steps: impl Iterator<Item = &'s Step>) -> anyhow::Result<()> {
         for step in steps {
             if self.is_over() {
@@ -110,7 +110,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs those of the long proofs that this run has time for and reason to.
+    /// Runs the long steps that are due and fit within `limit`.
     fn long_proofs(&mut self, limit: Duration) -> anyhow::Result<()> {
         let proofs: Vec<&Step> = STEPS.iter().filter(|step| step.sources().is_some()).collect();
         let mut turn_taken = false;
@@ -122,38 +122,40 @@ impl Run<'_> {
             let hash = self.hash(proof)?.unwrap_or_default();
             let memory = self.stamps.of(proof.name, hash)?;
             let left = limit.saturating_sub(now() - self.begin);
-            // The proof itself must still fit after RocksDB's build. Even a cached build needs a moment.
+            // The step itself must still fit after building RocksDB. Allow at least a minute,
+            // because even a cached build takes some time.
             let spare = left.saturating_sub(Duration::from_mins(proof.minutes));
             let spare = spare.max(Duration::from_mins(1));
             match choice::runs(memory, proof.minutes, left.as_secs() / 60, turn_taken) {
-                // An error of its build is the step's to report.
+                // If the build fails instead of timing out, run the step so that it reports the
+                // error.
                 Ok(())
                     if proof.needs_rocksdb()
                         && matches!(programs::compile_rocksdb(self.root, spare), Ok(false)) =>
                 {
-                    let why = "RocksDB is not compiled yet, the next run goes on with it";
+                    let why = "the RocksDB build did not finish in time; the next run resumes it";
                     self.summary.push(format!("SKIPPED  {:18} {why}", proof.name));
                 }
                 Ok(()) => turn_taken |= self.step(proof)?,
-                Err(why) => self.summary.push(format!("left out {:18} {why}", proof.name)),
+                Err(why) => self.summary.push(format!("omitted  {:18} {why}", proof.name)),
             }
         }
         Ok(())
     }
 
-    /// The number of what the step is about, if that is known.
+    /// Returns the hash of a long step's sources, or `None` for a mandatory step.
     fn hash(&self, step: &Step) -> anyhow::Result<Option<u64>> {
         step.sources().map(|sources| self.contents.hash(self.root, sources)).transpose()
     }
 
-    /// Runs a step. Whether it has proved all that it can.
+    /// Runs a step and records its result. Returns true if it passed without skipping anything.
     fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
         let Step { name, what, .. } = step;
         println!("\n=== {name}: {what}");
         let begin = now();
         let result = (step.run)(self.root).and_then(|executed| {
             if executed.count == 0 && executed.skipped.is_none() {
-                bail!("executed nothing")
+                bail!("the step executed nothing")
             }
             Ok(executed)
         });

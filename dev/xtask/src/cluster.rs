@@ -1,4 +1,4 @@
-//! A cluster in one process, for clients and workloads.
+//! A single-process `tinykv dev` cluster for client tests and workloads.
 
 use std::{
     fs,
@@ -13,12 +13,12 @@ use serde::Deserialize;
 
 use crate::run::now;
 
-/// A cluster for a client to talk to. Dead and its data gone when dropped.
+/// A running cluster. Dropping it kills the process and deletes its data.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     child: Child,
     folder: PathBuf,
-    /// The scheduler's address: what clients dial.
+    /// The scheduler address that clients connect to.
     pub scheduler: String,
 }
 
@@ -27,7 +27,7 @@ struct Ready {
     scheduler: String,
 }
 
-/// How long a start may take.
+/// How long the cluster may take to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
 const READY_FILE: &str = "ready.json";
@@ -48,7 +48,7 @@ fn spawn(binary: &Path, folder: &Path, settings: &[&str]) -> anyhow::Result<Chil
 }
 
 impl Cluster {
-    /// Starts one on free ports, with its data in `folder`, which is emptied first.
+    /// Starts a cluster on ephemeral ports. Its data goes in `dir`, which is emptied first.
     pub(crate) fn start(
         binary: &Path,
         folder: &Path,
@@ -62,7 +62,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Kills it and starts it again with its data, other settings, and other ports.
+    /// Kills the cluster and restarts it on the same data, with new settings and new ports.
     pub(crate) fn restart(&mut self, binary: &Path, settings: &[&str]) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -71,11 +71,11 @@ impl Cluster {
         self.ready()
     }
 
-    /// Asks it to shut down, and waits until it has.
+    /// Sends SIGTERM and waits for a graceful shutdown.
     pub(crate) fn stop(mut self) -> anyhow::Result<()> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         let status = self.child.wait()?;
-        ensure!(status.success(), "tinykv dev ended: {status}\n{}", self.log());
+        ensure!(status.success(), "tinykv dev exited with {status}\n{}", self.log());
         Ok(())
     }
 
@@ -89,17 +89,17 @@ impl Cluster {
                 return Ok(());
             }
             if let Some(status) = self.child.try_wait()? {
-                bail!("tinykv dev ended: {status}\n{}", self.log());
+                bail!("tinykv dev exited before it was ready: {status}\n{}", self.log());
             }
             if now() - begin > READY_WITHIN {
-                bail!("tinykv dev is not ready after {READY_WITHIN:?}");
+                bail!("tinykv dev was not ready within {READY_WITHIN:?}");
             }
-            #[expect(clippy::disallowed_methods, reason = "a file gives no event to wait for")]
+            #[expect(clippy::disallowed_methods, reason = "the ready file has to be polled")]
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// What it has logged so far.
+    /// Returns the cluster's log output so far.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.folder.join(LOG_FILE)).unwrap_or_default()
     }
@@ -107,7 +107,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Both fail if the process has ended already.
+        // Ignore errors, because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = fs::remove_dir_all(&self.folder);

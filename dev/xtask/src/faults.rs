@@ -1,4 +1,5 @@
-//! Proofs by `chaos`: kills, stops, cuts and full disks against the product as processes.
+//! Test steps that run the `chaos` harness, which injects kills, pauses, partitions and disk faults
+//! into real processes.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -11,7 +12,7 @@ use crate::{
     sources::seed,
 };
 
-/// A store that runs alone, and what happens to it again and again.
+/// The type of fault to inject repeatedly into a single store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scenario {
     Kill,
@@ -31,10 +32,10 @@ impl Scenario {
     }
 }
 
-/// How long a round may take on a slow machine, start and end of a run included.
+/// The time allowed per round on a slow machine, including the run's setup and teardown.
 const ROUND_LIMIT: Duration = Duration::from_secs(60);
 
-/// The part of the report about one store that counts here.
+/// The fields that xtask reads from the report of a one-store run.
 #[derive(Debug, Deserialize)]
 struct StoreReport {
     rounds_executed: u64,
@@ -43,7 +44,7 @@ struct StoreReport {
     skipped: Vec<String>,
 }
 
-/// Runs `rounds` of a scenario.
+/// Runs `rounds` rounds of a one-store scenario.
 pub(crate) fn store(
     root: &Path,
     scenario: Scenario,
@@ -66,7 +67,7 @@ pub(crate) fn store(
     Ok(Executed { skipped, ..Executed::new(report.rounds_executed, what) })
 }
 
-/// The part of the report about a cluster that counts here.
+/// The fields that xtask reads from the report of a cluster run.
 #[derive(Debug, Deserialize)]
 struct ClusterReport {
     kills: u64,
@@ -82,8 +83,8 @@ struct ClusterReport {
     nemeses: BTreeMap<String, u64>,
 }
 
-/// Faults of every kind against a cluster: stores are killed `kills` times, everything else in proportion, and nothing
-/// is left out.
+/// Runs every nemesis against a cluster, with `kills` store kills and a proportional number of
+/// other faults. Fails if a supported nemesis was never executed.
 pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let limit = ROUND_LIMIT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}")];
@@ -96,16 +97,15 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
             **count == 0 && !report.skipped.iter().any(|skipped| skipped.starts_with(*name))
         })
         .collect();
-    ensure!(kills <= report.kills, "{} of {kills} kills were executed", report.kills);
-    ensure!(missing.is_empty(), "never executed: {missing:?}");
-    // What needs root may be missing; the rest is a proof without it.
+    ensure!(kills <= report.kills, "only {} of {kills} kills were executed", report.kills);
+    ensure!(missing.is_empty(), "these nemeses were never executed: {missing:?}");
+    // Nemeses that need root may be skipped. The rest of the run is still valid.
     for why in &report.skipped {
         println!("SKIPPED: {why}");
     }
     let others = report.nemeses.values().sum::<u64>() - report.kills;
     let what = format!(
-        "kills, {others} other faults, {} kinds skipped, {} writes acknowledged, {} lost, linearizable: {}, \
-         {} transactions committed, {} lost, {} anomalies, unavailable p50 {} ms, p99 {} ms",
+        "kills, {others} other faults, {} nemeses skipped, {} writes acknowledged, {} lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies, unavailable p50 {} ms, p99 {} ms",
         report.skipped.len(),
         report.acknowledged_writes,
         report.lost,
@@ -119,7 +119,7 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     Ok(Executed::new(report.kills, what))
 }
 
-/// The part of the report about lost schedulers that counts here.
+/// The fields that xtask reads from the report of a scheduler failover run.
 #[derive(Debug, Deserialize)]
 struct LossesReport {
     losses: u64,
@@ -131,10 +131,12 @@ struct LossesReport {
     nemeses: BTreeMap<String, u64>,
 }
 
-/// How long a cluster may be without timestamps after 99 of 100 losses, where nothing else takes the machine's time.
+/// The limit on the p99 TSO unavailability after a scheduler leader fault. It is only enforced for
+/// the optimised harness, and assumes an otherwise idle machine.
 const PAUSE_P99_MAX_MS: u64 = 3000;
 
-/// Of three schedulers the one that leads is lost `losses` times, `every` so often; then members come and go.
+/// Injects `losses` leader faults into a three-member scheduler, one per `interval`. Then replaces
+/// all members and decommissions a store.
 pub(crate) fn schedulers(
     root: &Path,
     harness: Harness,
@@ -145,28 +147,28 @@ pub(crate) fn schedulers(
     let arguments = [format!("--losses={losses}"), format!("--every={}", every.as_secs())];
     let report: LossesReport =
         chaos(root, Engine::Default, harness, "schedulers", &arguments, limit)?;
-    ensure!(losses <= report.losses, "{} of {losses} losses were executed", report.losses);
+    ensure!(losses <= report.losses, "only {} of {losses} scheduler leader faults were executed", report.losses);
     let changes = ["replace-schedulers", "drain-store"];
     let is_missing = |name: &&str| report.nemeses.get(*name).is_none_or(|count| *count == 0);
     let missing: Vec<_> = changes.into_iter().filter(is_missing).collect();
-    ensure!(missing.is_empty(), "never executed: {missing:?}");
+    ensure!(missing.is_empty(), "these nemeses were never executed: {missing:?}");
     let pause = format!("p50 {} ms, p99 {} ms", report.pause_p50_ms, report.pause_p99_ms);
     ensure!(
         harness == Harness::Tested || report.pause_p99_ms < PAUSE_P99_MAX_MS,
-        "without timestamps for {pause}"
+        "the TSO was unavailable for too long: {pause}"
     );
     let what = format!(
-        "losses of the leading scheduler, all schedulers replaced, a store drained, {} timestamps and {} ids each held \
-         against all others, {} errors of clients, without timestamps {pause}",
+        "scheduler leader faults, all scheduler members replaced, a store decommissioned, {} timestamps and {} ids checked for uniqueness, {} client errors, TSO unavailable {pause}",
         report.timestamps, report.ids, report.client_errors
     );
     Ok(Executed::new(report.losses, what))
 }
 
-/// Takes a cluster of the first release to this version under load, store by store, and back, and again; `kills` follow.
+/// Starts a cluster on the first release, then upgrades, downgrades and upgrades it again under
+/// load. A run with `kills` store kills follows.
 pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let Some(older) = programs::first_release(root)? else {
-        let why = "this copy of the repository does not have the first release in its history";
+        let why = "the first release is not in this clone's git history";
         return Ok(Executed { skipped: Some(why.to_owned()), ..Executed::new(0, "upgrades") });
     };
     let limit = ROUND_LIMIT * u32::try_from(kills)?.max(15);
@@ -176,8 +178,7 @@ pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
     ensure!(0 < count("raise-level"), "the feature level was not raised");
     let what = format!(
-        "exchanges of all programs, {} kills, {} writes acknowledged, {} lost, linearizable: {}, {} transactions committed, \
-         {} lost, {} anomalies",
+        "rolling upgrades and downgrades, {} kills, {} writes acknowledged, {} lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies",
         report.kills,
         report.acknowledged_writes,
         report.lost,
@@ -189,7 +190,7 @@ pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     Ok(Executed::new(count("upgrade") + count("downgrade"), what))
 }
 
-/// Runs the harness against the product and returns its report.
+/// Runs the `chaos` binary against a release build of tinykv, and returns its JSON report.
 fn chaos<R: DeserializeOwned>(
     root: &Path,
     engine: Engine,
@@ -204,10 +205,10 @@ fn chaos<R: DeserializeOwned>(
     let mut command = limited(limit, harness);
     command.args(arguments).arg("--seed").arg(seed(root).to_string());
     command.arg("--binary").arg(binary).arg("--report-file").arg(&report_file);
-    // A report of an earlier run must not be taken for this one's.
+    // Remove the previous report, so that it cannot be mistaken for the result of this run.
     let _ = fs::remove_file(&report_file);
     stream(&mut command)?;
     let report = fs::read(&report_file)
-        .with_context(|| format!("no report in {}", report_file.display()))?;
+        .with_context(|| format!("cannot read the chaos report {}", report_file.display()))?;
     Ok(serde_json::from_slice(&report)?)
 }

@@ -1,8 +1,13 @@
-//! The project's chores. `cargo xtask ci` is what a change must pass; `cargo xtask campaign` runs every proof at length;
-//! `cargo xtask tidy` are the facts about the repository that no compiler checks; `cargo xtask clients` runs other people's
-//! clients; `cargo xtask package` makes what users install.
+//! Development tasks, run with `cargo xtask`.
 //!
-//! This crate knows nothing of the others: it runs them as a user would, through cargo and their binaries.
+//! - `ci` runs the checks that every change must pass.
+//! - `campaign` is the pre-release soak run of all test suites.
+//! - `tidy` checks repository conventions that the compiler does not.
+//! - `clients` runs third-party TiKV clients against tinykv.
+//! - `package` builds the release packages.
+//!
+//! This crate does not link the other workspace crates. It runs them through cargo and their
+//! binaries, as a user would.
 #![forbid(unsafe_code)]
 
 mod bank;
@@ -24,7 +29,7 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::{Parser, Subcommand};
 
 #[derive(Debug, Parser)]
-#[command(name = "cargo xtask", about = "The project's chores")]
+#[command(name = "cargo xtask", about = "Development tasks for tinykv")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -32,15 +37,16 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// What a change must pass, in named steps.
+    /// Run the checks that every change must pass.
     Ci(ci::CiArgs),
-    /// Every proof at length, with a table of what was executed.
+    /// Run all test suites at full length, and print a table of the results.
     Campaign(campaign::CampaignArgs),
-    /// Facts about the repository: the crate graph, purity of cores, formats that are written down, and the like.
+    /// Check repository conventions, such as the crate graph, I/O-free cores and documented disk
+    /// formats.
     Tidy,
-    /// TiKV clients by other people, from the package registries, against the release build.
+    /// Test the release build with third-party TiKV clients from the package registries.
     Clients,
-    /// What users install: a Debian package, an archive, a Python wheel.
+    /// Build the Debian package, the tarball and the Python wheel.
     Package(package::PackageArgs),
 }
 
@@ -62,12 +68,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// The folder of the workspace, as Cargo says when it starts this: a build that several checkouts share was made in
-/// another one, perhaps.
+/// Returns the workspace root.
+///
+/// The path that Cargo passes at run time takes precedence over the compile-time path. Checkouts
+/// may share a target directory, so this binary may have been built in another checkout.
 fn root() -> PathBuf {
     let built_in = || env!("CARGO_MANIFEST_DIR").into();
     let mut root = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(built_in));
-    // The package is dev/xtask.
+    // Go up from dev/xtask to the workspace root.
     root.pop();
     root.pop();
     root

@@ -1,7 +1,8 @@
-//! `cargo xtask package`: what users install. A Debian package, an archive of the same files, and a wheel for Python.
+//! `cargo xtask package`: builds a Debian package, a tarball of the same files, and a Python wheel.
 //!
-//! All three are made from one release binary, in seconds. What is not generated lies in `packaging/`, in `root/` under the path
-//! that it is installed to. Equal binaries of one commit give equal packages.
+//! All three are built from one release binary. The static files are in `packaging/`, and
+//! `packaging/root/` mirrors their installed paths. The packages are reproducible for a given
+//! binary and commit.
 
 mod needs;
 mod optimised;
@@ -27,26 +28,27 @@ use crate::{
 /// Arguments of `cargo xtask package`.
 #[derive(Debug, Args)]
 pub(crate) struct PackageArgs {
-    /// Folder with a release binary `tinykv` [default: one is built].
+    /// The directory that contains a release build of `tinykv` [default: build one].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Build it for publishing: with link-time optimisation, and for the C library of every distribution since 2014. Needs
-    /// cargo-zigbuild (`pip install cargo-zigbuild ziglang`).
+    /// Build for publishing, with link-time optimisation and against glibc 2.17, which
+    /// distributions have shipped since 2014. Needs cargo-zigbuild
+    /// (`pip install cargo-zigbuild ziglang`).
     #[arg(long, conflicts_with = "binaries")]
     portable: bool,
-    /// Record a profile under load first, and optimise for it. Builds twice, and needs llvm-profdata (`rustup component add
-    /// llvm-tools`).
+    /// Use profile-guided optimisation. This builds twice, and needs llvm-profdata
+    /// (`rustup component add llvm-tools`).
     #[arg(long, requires = "portable")]
     pgo: bool,
-    /// Where the packages go [default: `packages` in cargo's target folder].
+    /// The output directory [default: `packages` in cargo's target directory].
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
 
-/// How long a tool may take that packs files.
+/// The timeout for each packaging tool.
 const LIMIT: Duration = Duration::from_secs(5 * 60);
 
-/// Builds, packs, and names what was made.
+/// Builds the binary if needed, creates the packages, and prints their paths.
 pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
     let binary = match &args.binaries {
         Some(folder) => folder.join("tinykv"),
@@ -63,20 +65,20 @@ pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The packages of one binary.
+/// The paths of the packages built from one binary.
 pub(crate) struct Packages {
-    /// For Debian and its kin.
+    /// The Debian package.
     pub(crate) deb: PathBuf,
-    /// The same files, for everybody else.
+    /// The tarball with the same files, for other distributions.
     pub(crate) archive: PathBuf,
-    /// For Python.
+    /// The Python wheel.
     pub(crate) wheel: PathBuf,
 }
 
-/// Makes the packages of `binary` in the folder `out`.
+/// Builds the packages for `binary` in the directory `out`.
 pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Packages> {
     let version = capture(limited(LIMIT, binary).args(["version", "--output", "plain"]))
-        .with_context(|| format!("{} is no tinykv that runs here", binary.display()))?;
+        .with_context(|| format!("cannot run {} to get the tinykv version", binary.display()))?;
     let product = Product {
         root,
         binary,
@@ -85,7 +87,7 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
         date: commit_date(root),
     };
     fs::create_dir_all(out)?;
-    // Tools run in other folders.
+    // Make the path absolute, because some tools run in another working directory.
     let out = &out.canonicalize()?;
     let files = out.join("files");
     let _ = fs::remove_dir_all(&files);
@@ -99,11 +101,11 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
     Ok(packages)
 }
 
-/// The date that files in packages have, in seconds since 1970.
+/// Returns the last commit's time in Unix seconds, which is used as the mtime of packaged files.
 fn commit_date(root: &Path) -> String {
     let mut command = limited(LIMIT, "git");
     let date = capture(command.current_dir(root).args(["log", "-1", "--format=%ct"]));
-    // A copy of the sources without their history.
+    // Fall back to the epoch for a source tree without git history.
     date.map_or_else(|_| "0".to_owned(), |date| date.trim().to_owned())
 }
 
@@ -129,10 +131,10 @@ struct Product<'a> {
 }
 
 impl Product<'_> {
-    /// Puts everything into `files` as it lies in an installed system.
+    /// Stages all files under `files` in their installed layout.
     fn install(&self, files: &Path) -> anyhow::Result<()> {
         copy_dir(&self.root.join("packaging/root"), files)?;
-        // It may get the keys of an object store.
+        // Restrict access, because this file may hold object store credentials.
         let secret = fs::Permissions::from_mode(0o600);
         fs::set_permissions(files.join("etc/tinykv/backup.conf"), secret)?;
         let folder = |path: &str| {
@@ -174,7 +176,7 @@ impl Product<'_> {
         Ok(path)
     }
 
-    /// Makes the Debian package. What it says of itself is added to `files`.
+    /// Builds the Debian package. This adds the `DEBIAN` control directory to `files`.
     fn deb(&self, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
         let debian = files.join("DEBIAN");
         copy_dir(&self.root.join("packaging/debian"), &debian)?;
@@ -185,7 +187,7 @@ impl Product<'_> {
         };
         let size =
             capture(limited(LIMIT, "du").args(["--summarize", "--apparent-size"]).arg(files))?;
-        let size = size.split_whitespace().next().context("du prints a size")?.to_owned();
+        let size = size.split_whitespace().next().context("du printed no size")?.to_owned();
         let control = fs::read_to_string(debian.join("control"))?
             .replace("@VERSION@", self.version)
             .replace("@ARCHITECTURE@", architecture)
@@ -238,7 +240,7 @@ mod tests {
     fn the_nightly_backup_runs_every_night_and_cannot_block_the_next() {
         let unit = "root/usr/lib/systemd/system/tinykv-backup";
         let time = setting(&format!("{unit}.timer"), "OnCalendar=*-*-* ");
-        assert!("04:00" <= time.as_str(), "daylight saving time skips {time} somewhere");
+        assert!("04:00" <= time.as_str(), "the backup time {time} can be skipped by a daylight saving change");
         let timeout = setting(&format!("{unit}.service"), "TimeoutStartSec=");
         assert!(timeout.strip_suffix('h').unwrap().parse::<u8>().unwrap() < 24);
         // A backup to S3 over HTTPS needs the system's CA certificates.

@@ -1,7 +1,7 @@
-//! The programs that proofs run, each built once and in the profile that is ready soonest.
+//! Builds the binaries that the test steps run, using the cheapest suitable profile.
 //!
-//! Simulator and harness are there after `cargo test`, which has compiled them in any case; for runs of many minutes an
-//! optimised build pays. RocksDB is compiled in the release profile only.
+//! `cargo test` already compiles the simulator and the chaos harness, so short runs reuse those
+//! builds. Long runs are worth an optimised build. RocksDB is only compiled in the release profile.
 
 use std::{
     fs,
@@ -16,20 +16,20 @@ use crate::{
     tidy::dependencies,
 };
 
-/// How long a build may take: a first one of RocksDB needs up to three quarters of an hour on two cores.
+/// The build timeout. A cold build of RocksDB takes up to 45 minutes on two cores.
 pub(crate) const BUILD_LIMIT: Duration = Duration::from_secs(60 * 60);
 
-/// The product with or without RocksDB.
+/// The storage engine to build and run tinykv with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Engine {
-    /// As users get it.
+    /// The default engine, as in the released packages.
     Default,
-    /// Started with `storage.engine = "rocksdb"`.
+    /// RocksDB, selected with `storage.engine = "rocksdb"`.
     RocksDb,
 }
 
 impl Engine {
-    /// Its name in reports.
+    /// Returns the name used in reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Engine::Default => "default",
@@ -38,21 +38,21 @@ impl Engine {
     }
 }
 
-/// How simulator and harness are compiled.
+/// The build profile of the simulator and the chaos harness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harness {
-    /// By `cargo test`, with debug assertions.
+    /// The build from `cargo test`, with debug assertions.
     Tested,
-    /// Optimised.
+    /// An optimised release build.
     Fast,
 }
 
-/// Cargo's target folder.
+/// Returns Cargo's target directory.
 pub(crate) fn target_dir(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(dependencies::metadata(root)?.target_directory)
 }
 
-/// Builds `tinykv`, if it is not fresh. Returns where it is.
+/// Builds `tinykv` in the release profile if it is out of date, and returns its path.
 pub(crate) fn product(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
     let mut command = cargo(root, BUILD_LIMIT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv"]);
@@ -64,7 +64,7 @@ pub(crate) fn product(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
     match engine {
         Engine::Default => Ok(built),
         Engine::RocksDb => {
-            // The next build without it takes the place of this one.
+            // Copy the binary, because the next build without RocksDB overwrites it.
             let kept = built.with_file_name("tinykv-rocksdb");
             fs::copy(&built, &kept).with_context(|| format!("cannot write {}", kept.display()))?;
             Ok(kept)
@@ -72,11 +72,11 @@ pub(crate) fn product(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// The first release.
+/// The commit of the first release.
 const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
 
-/// The product as it was first released, built from the history of the repository once and kept with the caches. `None`: this
-/// copy of the repository has no such history.
+/// Returns the binary of the first release, which is built from git history once and then cached.
+/// Returns `None` if this clone lacks that commit.
 pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
     let folder = cache("releases")?;
     let kept = folder.join(format!("tinykv-{FIRST_RELEASE}"));
@@ -101,7 +101,7 @@ pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
     let mut command = cargo(&source, BUILD_LIMIT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv", "--target-dir"]);
     stream(command.arg(&target))?;
-    // In one step: what is there is whole.
+    // Rename into place, so that the cache never holds a partial binary.
     let built = folder.join("tinykv.new");
     fs::copy(target.join("release/tinykv"), &built)?;
     fs::rename(&built, &kept)?;
@@ -110,13 +110,13 @@ pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(Some(kept))
 }
 
-/// Builds `sim` and `chaos`, if they are not fresh. Returns the folder that they are in.
+/// Builds `sim` and `chaos` if they are out of date, and returns their directory.
 pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> {
     let mut command = cargo(root, BUILD_LIMIT);
     command.arg("build");
     let folder = match harness {
         Harness::Tested => {
-            // Naming the tests chooses the features with which `cargo test` has compiled everything.
+            // `--tests` selects the same features as `cargo test`, which avoids a rebuild.
             command.args(["--workspace", "--tests", "--bin", "sim", "--bin", "chaos"]);
             "debug"
         }
@@ -129,7 +129,8 @@ pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> 
     Ok(target_dir(root)?.join(folder))
 }
 
-/// Whether RocksDB is compiled within `limit`. With a compiler cache the next try goes on where this one ended.
+/// Builds RocksDB, and returns false if the build does not finish within `limit`. With a compiler
+/// cache, the next attempt resumes the build.
 pub(crate) fn compile_rocksdb(root: &Path, limit: Duration) -> anyhow::Result<bool> {
     let mut command = cargo(root, limit);
     command.args(["build", "--release", "-p", "engine", "--features", "rocksdb"]);

@@ -1,4 +1,5 @@
-//! Running commands: what they print is passed on and kept, they end in bounded time, and they are counted.
+//! Helpers that run commands with a timeout, forward and capture their output, and count the work
+//! they executed.
 
 use std::{
     cell::Cell,
@@ -12,19 +13,20 @@ use std::{
 
 use anyhow::{Context, bail};
 
-/// What a step has executed. A step that executed nothing has proved nothing.
+/// The work that a step executed. The count guards against steps that pass without testing
+/// anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Executed {
-    /// How many.
+    /// The number of executed units, such as tests, seeds or kills.
     pub count: u64,
-    /// Of what.
+    /// The name of the unit, with optional details. It is printed after the count.
     pub what: String,
-    /// Why there was less than usual to execute on this machine.
+    /// The reason why some of the work was skipped on this machine.
     pub skipped: Option<String>,
 }
 
 impl Executed {
-    /// `count` pieces of `what`.
+    /// Creates a result with nothing skipped.
     pub(crate) fn new(count: u64, what: impl Into<String>) -> Executed {
         Executed { count, what: what.into(), skipped: None }
     }
@@ -40,14 +42,14 @@ impl fmt::Display for Executed {
     }
 }
 
-/// The time since some fixed moment.
+/// Returns the wall-clock time since the Unix epoch.
 pub(crate) fn now() -> Duration {
-    #[expect(clippy::disallowed_methods, reason = "chores have no simulated time")]
+    #[expect(clippy::disallowed_methods, reason = "xtask does not run under simulated time")]
     let now = std::time::SystemTime::now();
     now.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// A folder beside the other caches of this user.
+/// Creates and returns the directory `tinykv/{name}` in the user's cache directory.
 pub(crate) fn cache(name: &str) -> anyhow::Result<PathBuf> {
     let base = match std::env::var_os("XDG_CACHE_HOME") {
         Some(base) => PathBuf::from(base),
@@ -58,7 +60,7 @@ pub(crate) fn cache(name: &str) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-/// A command that is ended, with all its children, when it takes longer than `limit`.
+/// Creates a command that is killed, along with its children, if it runs longer than `limit`.
 pub(crate) fn limited(limit: Duration, program: impl AsRef<Path>) -> Command {
     let mut command = Command::new("timeout");
     command.arg("--kill-after=10").arg(limit.as_secs().to_string()).arg(program.as_ref());
@@ -66,12 +68,12 @@ pub(crate) fn limited(limit: Duration, program: impl AsRef<Path>) -> Command {
     command
 }
 
-/// `cargo`, in the folder `root`.
+/// Creates a `cargo` command that runs in the directory `root`.
 pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
     let mut command = limited(limit, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
-    // What cargo tells this process about itself is not meant for its children. The build script of ring watches these variables:
-    // with one of them set, everything above ring would be compiled again.
+    // Do not pass xtask's own Cargo variables to child builds. The build script of `ring` watches
+    // these variables, so setting one would rebuild everything that depends on `ring`.
     for (variable, _) in std::env::vars_os() {
         let name = variable.to_string_lossy();
         if name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_") {
@@ -82,15 +84,16 @@ pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
 }
 
 thread_local! {
-    /// The job of [`side_by_side`] that this thread runs.
+    /// The name of the [`in_parallel`] job that this thread is running.
     static JOB: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Runs named jobs at the same time and adds up their counts. This pays for jobs that mostly wait, for a disk or for the next
-/// fault. A job's name marks its output and its error.
+/// Runs named jobs concurrently and sums their counts. This speeds up jobs that mostly wait for a
+/// disk or for the next fault. Each job's output and error are labelled with its name.
 ///
 /// # Errors
-/// The error of the first job that failed, after all have ended, so that no process is left behind.
+/// Returns the error of the first failed job in list order. All jobs finish first, so that no
+/// process is left behind.
 pub(crate) fn side_by_side<T: Sync>(
     jobs: &[(&'static str, T)],
     run: impl Fn(&T) -> anyhow::Result<u64> + Sync,
@@ -106,14 +109,14 @@ pub(crate) fn side_by_side<T: Sync>(
     })
 }
 
-/// Runs the command. Passes on what it prints, and returns what it wrote to its standard output.
+/// Runs a command, forwarding its output as it arrives. Returns its stdout.
 pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
     let name = describe(command);
     let job = JOB.get().map(|job| format!("[{job}] ")).unwrap_or_default();
     println!("{job}$ {name}");
     let mut child =
         command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot run: {name}"))?;
-    let stdout = child.stdout.take().context("standard output is piped")?;
+    let stdout = child.stdout.take().context("stdout should be piped")?;
     let mut text = String::new();
     for line in BufReader::new(stdout).split(b'\n') {
         let line = line?;
@@ -126,7 +129,7 @@ pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Runs the command quietly and returns what it wrote to its standard output.
+/// Runs a command without printing its output, and returns its stdout.
 pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
     let name = describe(command);
     let output = command.output().with_context(|| format!("cannot run: {name}"))?;
@@ -135,15 +138,15 @@ pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// A command was ended because of its limit.
+/// A command was killed because it exceeded its timeout.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}: took too long")]
+#[error("{0}: timed out")]
 pub(crate) struct TookTooLong(String);
 
 fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
     match status.code() {
         Some(0) => Ok(()),
-        // What `timeout` says.
+        // `timeout` exits with 124 on a timeout, or with 137 if it had to send SIGKILL.
         Some(124 | 137) => Err(TookTooLong(name.to_owned()).into()),
         _ => bail!("{name}: {status}"),
     }
@@ -151,7 +154,7 @@ fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
 
 fn describe(command: &Command) -> String {
     let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
-    // The first two belong to `timeout`.
+    // The first two arguments belong to `timeout`.
     let program = command.get_program().to_string_lossy();
     if program == "timeout" {
         words[2..].join(" ")
@@ -160,20 +163,20 @@ fn describe(command: &Command) -> String {
     }
 }
 
-/// How many tests a `cargo test` has run, by what it printed.
+/// Returns the total number of passed tests in the output of `cargo test`.
 ///
 /// # Errors
-/// One of them failed.
+/// Returns an error if a test failed or a result line cannot be parsed.
 pub(crate) fn tests_passed(output: &str) -> anyhow::Result<u64> {
     let mut sum = 0;
     for line in output.lines().filter_map(|line| line.trim().strip_prefix("test result: ")) {
         let (verdict, counts) =
-            line.split_once(". ").with_context(|| format!("no verdict in \"{line}\""))?;
+            line.split_once(". ").with_context(|| format!("cannot parse the test status in \"{line}\""))?;
         if verdict != "ok" {
             bail!("test result: {line}");
         }
         let passed =
-            counts.split_once(" passed").with_context(|| format!("no count in \"{line}\""))?.0;
+            counts.split_once(" passed").with_context(|| format!("cannot parse the test count in \"{line}\""))?.0;
         sum += passed.parse::<u64>()?;
     }
     Ok(sum)

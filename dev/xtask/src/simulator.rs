@@ -1,4 +1,5 @@
-//! Proofs by the deterministic simulator: seeds, and known bugs that it must see.
+//! Test steps that run the deterministic simulator, with random seeds or with mutants that it must
+//! catch.
 
 use std::{path::Path, process::Command, time::Duration};
 
@@ -11,30 +12,30 @@ use crate::{
     sources::seed,
 };
 
-/// What is simulated.
+/// The system to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum World {
-    /// One Raft group.
+    /// A single Raft group.
     Group,
-    /// Stores with regions and transactions.
+    /// A cluster of stores with regions and transactions.
     Stores,
 }
 
-/// Which seeds are run.
+/// The range of seeds to run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Seeds {
-    /// The first one.
+    /// The first seed.
     pub from: u64,
-    /// How many.
+    /// The number of seeds.
     pub count: u64,
-    /// No seed begins after so many minutes.
+    /// The time limit in minutes, after which no new seed starts.
     pub minutes: Option<f64>,
 }
 
-/// For what is bounded by its seeds: a run that takes longer hangs.
+/// The base timeout for a simulator run. A run that exceeds its timeout is assumed to hang.
 const LIMIT: Duration = Duration::from_secs(20 * 60);
 
-/// The part of the simulator's report that counts here.
+/// The fields that xtask reads from the simulator's report.
 #[derive(Debug, Deserialize)]
 struct SeedsReport {
     seeds: u64,
@@ -42,7 +43,7 @@ struct SeedsReport {
     virtual_hours: f64,
 }
 
-/// The part of the report about mutants that counts here.
+/// The fields that xtask reads from the mutant report.
 #[derive(Debug, Deserialize)]
 struct MutantsReport {
     caught: u64,
@@ -62,7 +63,7 @@ fn simulator(
     Ok(command)
 }
 
-/// What a large cluster costs its schedulers, as far as it counts here.
+/// The fields that xtask reads from the scheduler scalability benchmark.
 #[derive(Debug, Deserialize)]
 struct SchedulersReport {
     regions: u64,
@@ -72,21 +73,21 @@ struct SchedulersReport {
     rests_after: f64,
 }
 
-/// Has the schedulers of a large cluster lose their leader. Prints what docs/PERFORMANCE.md says of it.
+/// Benchmarks a scheduler leader failover in a large simulated cluster. docs/PERFORMANCE.md quotes
+/// these figures.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
-    // It builds itself once more, without marks.
+    // The benchmark rebuilds the simulator without coverage probes, so it needs the build timeout.
     let mut command = simulator(root, World::Group, Harness::Fast, BUILD_LIMIT)?;
     command.args(["bench-schedulers", "-o", "json"]).current_dir(root);
     let report: SchedulersReport = serde_json::from_str(&stream(&mut command)?)?;
     let what = format!(
-        "regions: all in order {:.0} s after the loss of the scheduler that led; {:.0} bytes, {:.1} us a minute and {:.1} us \
-         for the change each",
+        "regions: converged {:.0} s after the scheduler leader crashed; per region: {:.0} bytes, {:.1} us of CPU per idle minute, {:.1} us of CPU for the failover",
         report.rests_after, report.bytes, report.idle_micros, report.change_micros
     );
     Ok(Executed::new(report.regions, what))
 }
 
-/// Runs seeds under every fault.
+/// Runs a range of seeds with all faults enabled.
 pub(crate) fn seeds(
     root: &Path,
     world: World,
@@ -105,18 +106,19 @@ pub(crate) fn seeds(
     let report: SeedsReport = serde_json::from_str(&stream(&mut command)?)?;
     ensure!(
         report.violations == 0,
-        "{} violations; each was printed with what replays it",
+        "the simulator found {} violations; the output above has the replay command for each",
         report.violations
     );
     let what =
-        format!("seeds from {from}, {:.1} virtual hours, no violation", report.virtual_hours);
+        format!("seeds from {from}, {:.1} virtual hours, no violations", report.virtual_hours);
     let late = seeds.count.saturating_sub(report.seeds);
-    let skipped = (0 < late).then(|| format!("there was no time for {late} more"));
+    let skipped = (0 < late).then(|| format!("{late} seeds did not run before the time limit"));
     Ok(Executed { skipped, ..Executed::new(report.seeds, what) })
 }
 
-/// Switches known bugs on, one after the other: each must be caught by a seed that holds without it. With `some`, only so
-/// many, other ones with each tree.
+/// Enables the mutants one at a time. Each must be caught by a seed that passes without it.
+///
+/// If `sample` is set, only that many mutants run. The selection depends on the git tree.
 pub(crate) fn mutants(root: &Path, world: World, some: Option<u64>) -> anyhow::Result<Executed> {
     let mut command = simulator(root, world, Harness::Fast, 6 * LIMIT)?;
     command.args(["mutants", "-o", "json"]);
@@ -126,7 +128,7 @@ pub(crate) fn mutants(root: &Path, world: World, some: Option<u64>) -> anyhow::R
     }
     let report: MutantsReport = serde_json::from_str(&stream(&mut command)?)?;
     if report.caught != report.total || some.is_some_and(|count| report.total != count) {
-        bail!("{} mutants of {} were caught", report.caught, report.total)
+        bail!("only {} of {} mutants were caught", report.caught, report.total)
     }
-    Ok(Executed::new(report.total, "mutants, all of them caught"))
+    Ok(Executed::new(report.total, "mutants, all caught"))
 }

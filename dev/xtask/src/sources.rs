@@ -1,5 +1,7 @@
-//! What a proof is about, as a number: the content of the crates that it runs, of what they depend on, and of the files
-//! that it reads. The same number means that nothing has changed that could change its result.
+//! Computes a content hash of the inputs of a test step.
+//!
+//! The hash covers the crates that the step runs, their dependencies, and the files that it reads.
+//! An unchanged hash means that no input to the step has changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +15,8 @@ use anyhow::ensure;
 
 use crate::run::{capture, cargo, limited};
 
-/// The same tree gives the same seed, so that a run can be made before landing; another tree gives another.
+/// Derives a seed from the git tree hash. The same tree gives the same seed, so a CI run can be
+/// reproduced before the change lands.
 pub(crate) fn seed(root: &Path) -> u64 {
     let mut command = limited(Duration::from_secs(30), "git");
     let tree =
@@ -21,34 +24,35 @@ pub(crate) fn seed(root: &Path) -> u64 {
     tree.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(1)
 }
 
-/// What a proof is about.
+/// The inputs of a test step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sources {
-    /// Crates of the workspace. What they depend on counts too, and their tests do not.
+    /// Workspace crates. Their dependencies are included, and their `tests/` directories are not.
     pub crates: &'static [&'static str],
-    /// Folders, which end with `/`, and files.
+    /// Additional files and directories. Directory paths end with `/`.
     pub files: &'static [&'static str],
 }
 
-/// What every build depends on: versions and profiles, flags, the compiler, and what code is generated from.
+/// The inputs of every build: dependency versions, profiles, compiler flags, the toolchain and the
+/// protobuf sources.
 const OF_ALL: Sources = Sources {
     crates: &[],
     files: &["Cargo.toml", ".cargo/config.toml", "rust-toolchain.toml", "proto/"],
 };
 
-/// The hashes of all files that are or would be committed.
+/// The content hashes of all tracked files, and of untracked files that are not ignored.
 #[derive(Debug, Default)]
 pub(crate) struct Contents(BTreeMap<String, u64>);
 
 impl Contents {
-    /// Reads them.
+    /// Hashes the files in the working tree.
     pub(crate) fn read(root: &Path) -> anyhow::Result<Contents> {
         let mut command = limited(Duration::from_secs(60), "git");
         let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
         let list = capture(command.current_dir(root).args(list))?;
         let mut contents = Contents::default();
         for path in list.split('\0').filter(|path| !path.is_empty()) {
-            // Listed but gone: removed and not yet committed.
+            // Skip tracked files whose deletion has not been staged yet.
             if let Ok(bytes) = fs::read(root.join(path)) {
                 contents.add(path, &bytes);
             }
@@ -62,7 +66,7 @@ impl Contents {
         self.0.insert(path.to_owned(), hasher.finish());
     }
 
-    /// The number of `sources`.
+    /// Returns the combined hash of `sources`.
     pub(crate) fn hash(&self, root: &Path, sources: Sources) -> anyhow::Result<u64> {
         let mut command = cargo(root, Duration::from_secs(300));
         command.args(["tree", "--all-features", "-e", "normal,build", "--prefix", "none"]);
@@ -70,7 +74,7 @@ impl Contents {
             command.args(["-p", name]);
         }
         let packages = packages(&capture(&mut command)?, root);
-        ensure!(sources.crates.len() <= packages.len(), "cargo tree speaks another format");
+        ensure!(sources.crates.len() <= packages.len(), "unexpected output format from cargo tree");
         Ok(self.of(&packages, sources))
     }
 
@@ -93,11 +97,12 @@ impl Contents {
     }
 }
 
-/// What `cargo tree` lists: the folders of our crates, and others with their versions.
+/// Parses the output of `cargo tree`. Workspace crates map to their directories, and other crates
+/// to their name and version.
 fn packages(tree: &str, root: &Path) -> BTreeSet<String> {
     let root = format!("({}/", root.display());
     let package = |line: &str| {
-        // It marks what it has listed before.
+        // `cargo tree` appends `(*)` to packages that it has already listed.
         let line = line.trim_end_matches(" (*)");
         match line.split_once(&root) {
             Some((_, folder)) => folder.trim_end_matches(')').to_owned(),
@@ -144,6 +149,6 @@ mod tests {
             assert_ne!(hash(&contents), last, "{path}");
             last = hash(&contents);
         }
-        assert_ne!(contents.of(&BTreeSet::new(), RAFT), last, "versions count");
+        assert_ne!(contents.of(&BTreeSet::new(), RAFT), last, "dependency versions should affect the hash");
     }
 }

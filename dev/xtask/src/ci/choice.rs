@@ -1,34 +1,35 @@
-//! Which of the long proofs a run has time for.
+//! Selects the long steps for a CI run.
 //!
-//! They stand in a queue that begins at another place with each tree. The first that fits into the time has its turn,
-//! whatever is known of it, so that a machine without a memory runs neither none of them nor all. Of the others those
-//! run whose sources have changed since they last passed here.
+//! The steps form a circular queue whose starting point depends on the git tree. The first step
+//! that fits in the remaining time gets this tree's turn, and runs regardless of its history. A
+//! machine without stamps therefore runs one long step, rather than all or none. Later steps run
+//! only if their sources have changed since they last passed on this machine.
 
 use std::fmt;
 
-/// What the stamps of this machine say about a proof.
+/// A step's history on this machine, according to the stamp files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Memory {
-    /// It has passed with these sources.
+    /// The step has passed with the current sources.
     Passed,
-    /// It has passed with other sources.
+    /// The step has passed only with different sources.
     Changed,
-    /// It has never passed here.
+    /// The step has never passed on this machine.
     Nothing,
 }
 
-/// Why a proof was left out.
+/// The reason for omitting a long step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeftOut {
-    /// It would find what it found before.
+    /// The sources have not changed since the step passed.
     Unchanged,
-    /// Another proof had this tree's turn.
+    /// The step has no history, and another step already took this tree's turn.
     OtherTurn,
-    /// The run would take too long.
+    /// The step does not fit in the remaining time.
     NoTime {
-        /// About how many minutes it takes.
+        /// The step's estimated duration in minutes.
         needs: u64,
-        /// How many there were.
+        /// The remaining time in minutes.
         left: u64,
     },
 }
@@ -36,28 +37,30 @@ pub(crate) enum LeftOut {
 impl fmt::Display for LeftOut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LeftOut::Unchanged => f.write_str("unchanged since it passed"),
-            LeftOut::OtherTurn => f.write_str("not this tree's turn"),
+            LeftOut::Unchanged => f.write_str("unchanged since it last passed"),
+            LeftOut::OtherTurn => f.write_str("not selected for this git tree"),
             LeftOut::NoTime { needs, left } => {
-                write!(f, "takes about {needs} min, and {left} were left")
+                write!(f, "needs about {needs} min, but only {left} min remain")
             }
         }
     }
 }
 
-/// So short a proof has its turn even if no time is left: a slow machine is not to prove less for ever.
+/// A step this short may take the turn even when no time remains. A slow machine therefore still
+/// runs a long step.
 const ALWAYS_FITS_MINUTES: u64 = 1;
 
-/// The order in which `count` proofs get their chance.
+/// Returns the order in which to consider `count` steps, starting at an offset derived from `tree`.
 pub(crate) fn queue(count: usize, tree: u64) -> impl Iterator<Item = usize> {
     let first = (tree % count.max(1) as u64) as usize;
     (0..count).map(move |place| (first + place) % count)
 }
 
-/// Whether the next proof of the queue runs; `turn_taken` says whether one before it has.
+/// Decides whether the next step in the queue runs. `turn_taken` is true if an earlier step has
+/// already run.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason for omitting the step.
 pub(crate) fn runs(memory: Memory, needs: u64, left: u64, turn_taken: bool) -> Result<(), LeftOut> {
     match memory {
         Memory::Passed if turn_taken => Err(LeftOut::Unchanged),
@@ -71,7 +74,8 @@ pub(crate) fn runs(memory: Memory, needs: u64, left: u64, turn_taken: bool) -> R
 mod tests {
     use super::{LeftOut::*, Memory::*, *};
 
-    /// What becomes of proofs of 1, 2, 3... minutes in a run that has `left` minutes for them.
+    /// Runs the selection for steps that take 1, 2, 3, ... minutes, with `remaining` minutes
+    /// available.
     fn run(memory: &[Memory], tree: u64, mut left: u64) -> Vec<Result<(), LeftOut>> {
         let mut outcome = vec![Ok(()); memory.len()];
         let mut turn_taken = false;

@@ -1,5 +1,5 @@
-//! What has passed on this machine: for each pass an empty file, whose name says which proof it was and with which
-//! sources.
+//! Records the steps that have passed on this machine. Each pass is an empty stamp file, named
+//! after the step and the hash of its sources.
 
 use std::{fs, path::PathBuf};
 
@@ -7,17 +7,17 @@ use anyhow::Context;
 
 use super::choice::Memory;
 
-/// The folder with the stamps.
+/// The directory of stamp files.
 #[derive(Debug)]
 pub(crate) struct Stamps(PathBuf);
 
 impl Stamps {
-    /// Those in `folder`.
+    /// Uses the stamp files in `dir`.
     pub(crate) fn new(folder: PathBuf) -> Stamps {
         Stamps(folder)
     }
 
-    /// What is known of `proof`, whose sources have the number `hash` now.
+    /// Returns the history of `step`, given the current `hash` of its sources.
     pub(crate) fn of(&self, proof: &str, hash: u64) -> anyhow::Result<Memory> {
         if self.0.join(name(proof, hash)).exists() {
             return Ok(Memory::Passed);
@@ -34,7 +34,7 @@ impl Stamps {
         Ok(Memory::Nothing)
     }
 
-    /// `proof` has passed.
+    /// Records that `step` has passed with the source hash `hash`.
     pub(crate) fn passed(&self, proof: &str, hash: u64) -> anyhow::Result<()> {
         let stamp = self.0.join(name(proof, hash));
         fs::write(&stamp, "").with_context(|| format!("cannot write {}", stamp.display()))

@@ -1,4 +1,4 @@
-//! The table of steps: what each proves, and when it runs.
+//! The table of CI steps, with the description and trigger of each.
 
 use std::{path::Path, time::Duration};
 
@@ -13,25 +13,26 @@ use crate::{
     tidy,
 };
 
-/// A step.
+/// A CI step.
 pub(crate) struct Step {
-    /// Its name on the command line.
+    /// The name used with `--only` and in the summary.
     pub name: &'static str,
-    /// What it proves.
+    /// A short description of the step.
     pub what: &'static str,
-    /// About how long it takes on two cores when crates of ours have to be compiled and others have not.
+    /// The approximate duration on two cores, assuming that only workspace crates need compiling.
     pub minutes: u64,
-    /// When it runs.
+    /// The condition under which the step runs.
     pub layer: Layer,
-    /// Runs it.
+    /// The function that executes the step, given the workspace root.
     pub run: fn(&Path) -> anyhow::Result<Executed>,
 }
 
-/// When a step runs.
+/// The condition under which a step runs.
 pub(crate) enum Layer {
-    /// Always.
+    /// The step runs in every CI run.
     EveryRun,
-    /// When its sources have changed since it last passed, and now and then.
+    /// The step runs when its sources have changed since it last passed, and occasionally by
+    /// rotation.
     WhenChanged(Sources),
 }
 
@@ -55,7 +56,7 @@ impl Step {
         Step { name, what, minutes, layer: Layer::WhenChanged(sources), run }
     }
 
-    /// What it is about, if it is not run always.
+    /// Returns the inputs of a long step, or `None` for a step that always runs.
     pub(crate) fn sources(&self) -> Option<Sources> {
         match self.layer {
             Layer::EveryRun => None,
@@ -63,13 +64,13 @@ impl Step {
         }
     }
 
-    /// Whether RocksDB must be compiled for it, which takes long once.
+    /// Returns true if the step needs RocksDB, whose first build is slow.
     pub(crate) fn needs_rocksdb(&self) -> bool {
         self.name.ends_with("rocksdb")
     }
 }
 
-/// The step that `--no-test` leaves out.
+/// The name of the step that `--no-test` skips.
 pub(crate) const TEST: &str = "test";
 
 const GROUPS: Sources = Sources { crates: &["raft", "check"], files: &["dev/sim/"] };
@@ -93,56 +94,61 @@ const PROCESSES: Sources = Sources { crates: &["tinykv", "chaos"], files: &[] };
 const ON_ENGINE: Sources =
     Sources { crates: &["storage"], files: &["crates/engine/tests/", "crates/storage/tests/"] };
 
-/// What relies on the engine for files of its own.
+/// The sources of the RocksDB chaos steps: the harness and the crates that keep their data in the
+/// engine.
 const ON_ROCKSDB: Sources = Sources { crates: &["storage", "scheduler", "chaos"], files: &[] };
 
-/// Seeds of one run: some hundreds, other ones with each tree. [`crate::campaign`] runs many.
+/// The number of simulator seeds per CI run. The seeds differ for each git tree.
+/// [`crate::campaign`] runs many more.
 const GROUP_SEEDS: u64 = 500;
 const STORE_SEEDS: u64 = 150;
 
-/// A machine that is slow or busy runs fewer, and the summary says how many.
+/// The time limit for a simulator step. A slow or busy machine runs fewer seeds, and the summary
+/// reports the number.
 const SEEDS_MINUTES: Option<f64> = Some(4.0);
 
-/// Known bugs of stores for which there is time, since some take hundreds of seeds; other ones with each tree.
+/// The number of store mutants per CI run. Only a sample runs, because some mutants take hundreds
+/// of seeds to catch. The sample differs for each git tree.
 const STORE_MUTANTS: u64 = 8;
 
-/// Kills of a cluster in one run: the fewest with which every kind of fault happens.
+/// The number of store kills per CI run. This is the smallest number for which the plan includes
+/// every nemesis.
 const CLUSTER_KILLS: u64 = 8;
 
-/// Losses of the leading scheduler in one run: each kind, and one more.
+/// The number of scheduler leader faults per CI run: one of each type, plus one.
 const SCHEDULER_LOSSES: u64 = 4;
 
-/// The time from one to the next.
+/// The interval between scheduler leader faults.
 const LOSS_EVERY: Duration = Duration::from_secs(6);
 
-/// All steps. Those of every run stand in the order in which they fail soonest.
+/// All steps. The mandatory steps are ordered so that failures show up as early as possible.
 pub(crate) const STEPS: &[Step] = &[
-    Step::always("tidy", "facts about the repository", 1, tidy::run),
+    Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
-    Step::always("sim", "Raft groups under every fault, by seeds of this tree", 1, |root| {
+    Step::always("sim", "Raft group simulation with all faults, seeded by the git tree", 1, |root| {
         seeds(root, World::Group, GROUP_SEEDS)
     }),
-    Step::always("sim-store", "stores under every fault, by seeds of this tree", 3, |root| {
+    Step::always("sim-store", "cluster simulation with all faults, seeded by the git tree", 3, |root| {
         seeds(root, World::Stores, STORE_SEEDS)
     }),
-    Step::always("release", "the product's release build", 6, checks::release),
-    Step::always("package", "what users install, installed and used", 1, trial::run),
-    Step::always("chaos-cluster", "each kind of fault against a cluster", 3, |root| {
+    Step::always("release", "release build of tinykv", 6, checks::release),
+    Step::always("package", "build, install and smoke-test the packages", 1, trial::run),
+    Step::always("chaos-cluster", "every nemesis against a real cluster", 3, |root| {
         let stores = faults::cluster(root, Harness::Tested, CLUSTER_KILLS)?;
         let schedulers = faults::schedulers(root, Harness::Tested, SCHEDULER_LOSSES, LOSS_EVERY)?;
         Ok(Executed { what: format!("{}; {schedulers}", stores.what), ..stores })
     }),
-    Step::always("clients", "TiKV clients by other people", 4, clients::run),
-    Step::always("s3", "backups in an object store", 1, clients::s3),
-    Step::always("juicefs", "a file system on stores that are killed", 2, clients::juicefs),
-    Step::always("bank", "Go and Java clients on a cluster whose nodes are killed", 2, bank::run),
-    Step::long("mutants", "known bugs of Raft that the simulator must see", 5, GROUPS, |root| {
+    Step::always("clients", "third-party TiKV clients", 4, clients::run),
+    Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
+    Step::always("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
+    Step::always("bank", "bank test with Go and Java clients while nodes are killed", 2, bank::run),
+    Step::long("mutants", "Raft mutants that the simulator must catch", 5, GROUPS, |root| {
         simulator::mutants(root, World::Group, None)
     }),
-    Step::long("mutants-store", "some known bugs of stores, the same", 7, STORES, |root| {
+    Step::long("mutants-store", "a sample of store mutants that the simulator must catch", 7, STORES, |root| {
         simulator::mutants(root, World::Stores, Some(STORE_MUTANTS))
     }),
     Step::long("kill", "kill -9 of a store under load", 1, PROCESSES, |root| {
@@ -154,13 +160,13 @@ pub(crate) const STEPS: &[Step] = &[
     Step::long("power-cut", "power cuts under load", 1, PROCESSES, |root| {
         store(root, Scenario::PowerCut, Engine::Default, 20)
     }),
-    Step::long("disk-full", "full disks", 1, PROCESSES, |root| {
+    Step::long("disk-full", "full and nearly full disks", 1, PROCESSES, |root| {
         store(root, Scenario::DiskFull, Engine::Default, 6)
     }),
     Step::long("chaos-long", "chaos-cluster with 30 kills", 4, PROCESSES, |root| {
         faults::cluster(root, Harness::Tested, 30)
     }),
-    Step::long("rocksdb", "contract and failed syncs on RocksDB", 4, ON_ENGINE, checks::rocksdb),
+    Step::long("rocksdb", "engine conformance and fsync failures on RocksDB", 4, ON_ENGINE, checks::rocksdb),
     Step::long("kill-rocksdb", "kill -9 under load, on RocksDB", 7, ON_ROCKSDB, |root| {
         store(root, Scenario::Kill, Engine::RocksDb, 20)
     }),
@@ -170,7 +176,7 @@ pub(crate) const STEPS: &[Step] = &[
 ];
 
 fn seeds(root: &Path, world: World, count: u64) -> anyhow::Result<Executed> {
-    // Room for the seeds above the first one.
+    // Drop the low bits, so that `from + count` cannot overflow.
     let from = seed(root) >> 16;
     simulator::seeds(root, world, Harness::Tested, Seeds { from, count, minutes: SEEDS_MINUTES })
 }

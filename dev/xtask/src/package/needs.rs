@@ -1,4 +1,4 @@
-//! What a binary needs of the system that it runs on, as it says itself.
+//! Determines a binary's system library dependencies from its ELF headers.
 
 use std::path::Path;
 
@@ -6,24 +6,24 @@ use anyhow::Context;
 
 use crate::run::{capture, limited};
 
-/// The libraries that a binary needs.
+/// The system libraries that a binary requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Needs {
-    /// glibc 2 of this minor version, or a later one.
+    /// The minimum minor version of glibc 2.
     glibc: u32,
-    /// GCC's library for unwinding.
+    /// Whether the binary links libgcc_s, GCC's unwinding library.
     libgcc: bool,
 }
 
-/// That of Debian 11, the last one whose dpkg reads no zstd.
+/// The glibc minor version of Debian 11, the last release whose dpkg cannot unpack zstd.
 const GLIBC_WITHOUT_ZSTD: u32 = 31;
 
 impl Needs {
-    /// Reads the binary.
+    /// Inspects `binary` with `readelf`.
     pub(super) fn of(binary: &Path) -> anyhow::Result<Needs> {
         let mut readelf = limited(super::LIMIT, "readelf");
         let text = capture(readelf.args(["--wide", "--dynamic", "--version-info"]).arg(binary))?;
-        Needs::parse(&text).context("readelf names no version of glibc")
+        Needs::parse(&text).context("no glibc version found in the readelf output")
     }
 
     fn parse(readelf: &str) -> Option<Needs> {
@@ -33,18 +33,18 @@ impl Needs {
         Some(Needs { glibc, libgcc: readelf.contains("[libgcc_s.so.1]") })
     }
 
-    /// As a Debian package says it.
+    /// Returns the dependencies in the syntax of a Debian `Depends` field.
     pub(super) fn debian(self) -> String {
         let libgcc = if self.libgcc { ", libgcc-s1 | libgcc1" } else { "" };
         format!("libc6 (>= 2.{}){libgcc}", self.glibc)
     }
 
-    /// The best way to pack that all these systems can unpack.
+    /// Returns the `dpkg-deb` flag for the best compression that every supported system can unpack.
     pub(super) fn debian_compression(self) -> &'static str {
         if self.glibc <= GLIBC_WITHOUT_ZSTD { "-Zxz" } else { "-Zzstd" }
     }
 
-    /// As Python names platforms.
+    /// Returns the manylinux platform tag for the wheel.
     pub(super) fn python(self) -> String {
         format!("manylinux_2_{}_{}", self.glibc, std::env::consts::ARCH)
     }

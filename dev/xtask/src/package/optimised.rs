@@ -1,7 +1,9 @@
-//! The program for publishing: link-time optimisation, an old C library, and optionally profile-guided optimisation (PGO).
+//! Builds the binary for publishing, with link-time optimisation, an old glibc, and optional
+//! profile-guided optimisation (PGO).
 //!
-//! For PGO an instrumented build serves a mix of workloads and counts its branches. The compiler then lays out and inlines the
-//! final build by those counts. The profile is recorded for each build, because it only matches the sources that it was taken from.
+//! For PGO, an instrumented build serves a mix of workloads and records branch counts. The compiler
+//! uses those counts for code layout and inlining in the final build. The profile is recorded for
+//! every build, because it only matches the sources that it was taken from.
 
 use std::{
     fs,
@@ -17,10 +19,11 @@ use crate::{
     run::{capture, cargo, limited, stream},
 };
 
-/// The oldest C library that the compiler's own libraries run on.
+/// The oldest glibc version that the Rust standard library supports.
 const OLDEST_GLIBC: &str = "2.17";
 
-/// Arguments of `tinykv bench`. Code that none of them reaches is optimised for size, so each common kind of request is here.
+/// The `tinykv bench` arguments for the PGO training workloads. Code that no workload reaches is
+/// optimised for size, so the list covers every common request type.
 const WORKLOADS: [&str; 13] = [
     "raw-get",
     "raw-get --no-load --clients 256 --batch 16",
@@ -37,45 +40,48 @@ const WORKLOADS: [&str; 13] = [
     "sql-aggregates",
 ];
 
-/// How long a workload or a tool may take.
+/// The timeout for each workload or tool.
 const LIMIT: Duration = Duration::from_mins(5);
 
-/// Builds the program, and returns where it is.
+/// Builds the portable binary and returns its path.
 pub(super) fn portable(root: &Path) -> anyhow::Result<PathBuf> {
     compile(root, &[])
 }
 
-/// The same with PGO.
+/// Builds the portable binary with PGO and returns its path.
 pub(super) fn portable_with_pgo(root: &Path) -> anyhow::Result<PathBuf> {
     let profile = record_profile(root)?;
     compile(root, &[&format!("-Cprofile-use={}", profile.display())])
 }
 
-/// Builds the program with more `flags` for the compiler.
+/// Builds the portable binary with the additional rustc `flags`.
 ///
-/// Both builds of PGO must go through here. A plain `cargo build` gives symbols other names, and the compiler silently ignores
-/// the counts of a name that it does not know.
+/// Both PGO builds must use this function. A plain `cargo build` produces different symbol names,
+/// and the compiler silently ignores the counts of unknown symbols.
 fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let mut command = cargo(root, BUILD_LIMIT);
     command.args(["zigbuild", "--profile=dist", "-p", "tinykv", "--bin", "tinykv", "--target"]);
     command.arg(format!("{target}.{OLDEST_GLIBC}"));
-    // RUSTFLAGS would replace the flags of `.cargo/config.toml`; this adds to them.
+    // Use `--config`, which extends the flags in `.cargo/config.toml`. RUSTFLAGS would replace
+    // them.
     let flags = serde_json::to_string(flags)?;
     command.arg("--config").arg(format!("target.{target}.rustflags={flags}"));
     stream(&mut command)
-        .context("this needs cargo-zigbuild and zig: pip install cargo-zigbuild ziglang")?;
+        .context("the portable build failed; it needs cargo-zigbuild and zig: pip install cargo-zigbuild ziglang")?;
     Ok(target_dir(root)?.join(target).join("dist/tinykv"))
 }
 
-/// Runs the workloads on an instrumented build, in plain text and with TLS. Returns the file with its counts.
+/// Runs the workloads on an instrumented build, over plaintext and TLS. Returns the path of the
+/// merged profile.
 fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
     let profdata = llvm_profdata(root)?;
     let folder = target_dir(root)?.join("pgo");
-    // Counts of an earlier run would be added to those of this one.
+    // Delete old counts, which would otherwise be merged into this profile.
     let _ = fs::remove_dir_all(&folder);
     let (counts, profile) = (folder.join("counts"), folder.join("tinykv.profdata"));
-    // zig cannot link the profiler's runtime, and this build never leaves the machine.
+    // Link with `cc`, because zig cannot link the profiler runtime. This build is never
+    // distributed.
     let binary =
         compile(root, &[&format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc"])?;
 
@@ -97,11 +103,12 @@ fn run_workloads(binary: &Path, folder: &Path, security: &[String]) -> anyhow::R
         command.args(security.iter().flat_map(|setting| ["--config", setting]));
         stream(command.args(["--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
     }
-    // A process writes its counts when it exits.
+    // Shut down gracefully, because a process writes its profile counts on exit.
     cluster.stop()
 }
 
-/// Issues a certificate for this machine into `folder`. Returns the settings that name it.
+/// Creates a CA and a localhost certificate in `dir`. Returns the `security` settings that refer to
+/// them.
 fn tls_settings(binary: &Path, folder: &Path) -> anyhow::Result<[String; 3]> {
     for arguments in ["ca", "issue --name node --role peer --host 127.0.0.1"] {
         let mut command = limited(LIMIT, binary);
@@ -111,12 +118,13 @@ fn tls_settings(binary: &Path, folder: &Path) -> anyhow::Result<[String; 3]> {
     Ok(files.map(|(what, file)| format!("security.{what}-path={}", folder.join(file).display())))
 }
 
-/// The toolchain's own llvm-profdata, or else the one on the path. Only that of the compiler's LLVM reads its counts.
+/// Finds `llvm-profdata` in the Rust toolchain, or else on the `PATH`. Its LLVM major version must
+/// match the compiler's, or it cannot read the counts.
 fn llvm_profdata(root: &Path) -> anyhow::Result<PathBuf> {
     let rustc =
         |arguments: [&str; 2]| capture(limited(LIMIT, "rustc").current_dir(root).args(arguments));
     let about = rustc(["--version", "--verbose"])?;
-    let wanted = llvm_major(&about).context("rustc names no version of LLVM")?;
+    let wanted = llvm_major(&about).context("no LLVM version found in the rustc output")?;
     let own =
         Path::new(rustc(["--print", "target-libdir"])?.trim()).with_file_name("bin/llvm-profdata");
     let fits = |program: &PathBuf| {
@@ -124,11 +132,11 @@ fn llvm_profdata(root: &Path) -> anyhow::Result<PathBuf> {
         about.is_ok_and(|about| llvm_major(&about) == Some(wanted))
     };
     [own, "llvm-profdata".into()].into_iter().find(fits).with_context(|| {
-        format!("this needs llvm-profdata of LLVM {wanted}: rustup component add llvm-tools")
+        format!("cannot find llvm-profdata for LLVM {wanted}: run rustup component add llvm-tools")
     })
 }
 
-/// The major version of LLVM in what a program says of itself.
+/// Extracts the LLVM major version from a tool's `--version` output.
 fn llvm_major(about: &str) -> Option<&str> {
     let (_, version) = about.split_once("LLVM version")?;
     version.trim_start_matches([':', ' ']).split('.').next()

@@ -1,4 +1,5 @@
-//! The step `package` of CI: packs the release build, and uses the packages as their users would. It asks no registry.
+//! The `package` CI step. It packages the release build, then installs and uses the packages as a
+//! user would. It needs no package registry.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -11,10 +12,10 @@ use crate::{
     run::{Executed, cache, capture, limited, stream},
 };
 
-/// How long a part of it may take.
+/// The timeout for each command.
 const LIMIT: Duration = Duration::from_secs(3 * 60);
 
-/// Packs the default release build, and tries each package.
+/// Packages the default release build and smoke-tests each package.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::product(root, Engine::Default)?;
     let folder = cache("package")?;
@@ -22,9 +23,9 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 
     let mut tar = limited(LIMIT, "tar");
     let files = capture(tar.args(["--list", "--file"]).arg(archive))?;
-    anyhow::ensure!(files.contains("/usr/bin/tinykv\n"), "the archive has no program");
+    anyhow::ensure!(files.contains("/usr/bin/tinykv\n"), "the tarball does not contain /usr/bin/tinykv");
 
-    let mut skipped = vec!["no image was built, that needs a Docker engine".to_owned()];
+    let mut skipped = vec!["building the container image needs a Docker engine".to_owned()];
     let mut checks = with_wheel(root, &folder, &wheel)?;
     match capture(limited(LIMIT, "unshare").args(["--net", "true"])) {
         Ok(_) => {
@@ -39,15 +40,16 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
             checks += typed;
             skipped.extend(left_out);
         }
-        Err(_) => skipped.push("the Debian package is installed by root only".to_owned()),
+        Err(_) => skipped.push("installing the Debian package needs root".to_owned()),
     }
     Ok(Executed {
         skipped: Some(skipped.join("; ")),
-        ..Executed::new(checks, "checks of packages")
+        ..Executed::new(checks, "package checks")
     })
 }
 
-/// Types the README's commands on machines of its own. Returns how many checks there were, or why there are no such machines.
+/// Runs the README's commands on simulated machines in Linux namespaces. Returns the number of
+/// passed checks, and the reason if any were skipped.
 fn readme(root: &Path, folder: &Path, deb: &Path) -> anyhow::Result<(u64, Option<String>)> {
     let alone = || {
         let mut command = limited(LIMIT, "unshare");
@@ -55,7 +57,7 @@ fn readme(root: &Path, folder: &Path, deb: &Path) -> anyhow::Result<(u64, Option
         command
     };
     if capture(alone().arg("true")).is_err() {
-        return Ok((0, Some("the README's machines need namespaces of their own".to_owned())));
+        return Ok((0, Some("testing the README's commands needs permission to create namespaces".to_owned())));
     }
     let mut command = alone();
     command.arg(interpreter()?).arg(root.join("tests/package/machines.py"));
@@ -65,7 +67,7 @@ fn readme(root: &Path, folder: &Path, deb: &Path) -> anyhow::Result<(u64, Option
     Ok((count(&output)?, left_out.map(str::to_owned)))
 }
 
-/// Installs the wheel into an environment that has nothing else, and runs its clusters.
+/// Installs the wheel into a clean virtual environment and runs its cluster tests.
 fn with_wheel(root: &Path, folder: &Path, wheel: &Path) -> anyhow::Result<u64> {
     let environment = folder.join("python");
     let python = environment.join("bin/python");
@@ -79,7 +81,7 @@ fn with_wheel(root: &Path, folder: &Path, wheel: &Path) -> anyhow::Result<u64> {
     passed(root, limited(LIMIT, &python).arg(root.join("tests/package/wheel.py")))
 }
 
-/// Runs a script of checks. Returns how many there were.
+/// Runs a test script and returns the number of passed checks.
 fn passed(root: &Path, command: &mut Command) -> anyhow::Result<u64> {
     count(&checked(root, command)?)
 }
@@ -90,5 +92,5 @@ fn checked(root: &Path, command: &mut Command) -> anyhow::Result<String> {
 }
 
 fn count(output: &str) -> anyhow::Result<u64> {
-    checks_passed(output).context("it did not say how many checks passed")
+    checks_passed(output).context("the script did not report the number of passed checks")
 }

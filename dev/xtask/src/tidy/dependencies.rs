@@ -1,4 +1,4 @@
-//! The crate graph is what docs/ARCHITECTURE.md says it is.
+//! Checks that the crate dependency graph matches the table in docs/ARCHITECTURE.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,22 +12,22 @@ use serde::Deserialize;
 use super::{File, Finding};
 use crate::run::{capture, cargo};
 
-/// Where the table stands.
+/// The document that contains the dependency table.
 const ARCHITECTURE: &str = "docs/ARCHITECTURE.md";
 
-/// How the table begins.
+/// The start of the table's header row.
 const HEADER: &str = "| crate | depends on";
 
-/// The part of `cargo metadata` that counts here.
+/// The fields that xtask reads from `cargo metadata`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Metadata {
-    /// The workspace's members.
+    /// The workspace members.
     pub packages: Vec<Package>,
-    /// Cargo's target folder.
+    /// Cargo's target directory.
     pub target_directory: PathBuf,
 }
 
-/// A crate of the workspace.
+/// A workspace crate.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Package {
     name: String,
@@ -37,32 +37,32 @@ pub(crate) struct Package {
 #[derive(Debug, Deserialize)]
 struct Dependency {
     name: String,
-    /// `dev`, `build`; normal if absent.
+    /// `dev`, `build`, or `None` for a normal dependency.
     kind: Option<String>,
-    /// Set for crates of the workspace.
+    /// The dependency's directory. Only set for workspace crates.
     path: Option<PathBuf>,
 }
 
-/// What cargo knows about the workspace.
+/// Runs `cargo metadata` for the workspace members.
 pub(crate) fn metadata(root: &Path) -> anyhow::Result<Metadata> {
     let mut command = cargo(root, Duration::from_secs(300));
     let text = capture(command.args(["metadata", "--format-version", "1", "--no-deps"]))?;
-    serde_json::from_str(&text).context("cargo metadata speaks another format")
+    serde_json::from_str(&text).context("unexpected output format from cargo metadata")
 }
 
-/// Compares the table with what the manifests say.
+/// Compares the documented table with the dependencies in the Cargo manifests.
 pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>> {
     let Some(text) =
         files.iter().find(|file| file.path == ARCHITECTURE).and_then(|file| file.text.as_deref())
     else {
-        return Ok(vec![Finding::new(ARCHITECTURE, "is missing")]);
+        return Ok(vec![Finding::new(ARCHITECTURE, "the file is missing")]);
     };
     Ok(compare(&table(text), &graph(&metadata(root)?)))
 }
 
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
-/// The rows of the table. Only names in backticks count, and only those outside of brackets.
+/// Parses the dependency table. Only names in backticks and outside parentheses are used.
 fn table(text: &str) -> Graph {
     let rows = text
         .lines()
@@ -95,7 +95,8 @@ fn quoted(cell: &str) -> BTreeSet<String> {
     outside.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Normal and build dependencies inside the workspace. Tests may use more.
+/// Returns the normal and build dependencies between workspace crates. Dev-dependencies are
+/// unrestricted.
 fn graph(metadata: &Metadata) -> Graph {
     let uses = |package: &Package| {
         let inside = package.dependencies.iter().filter(|dependency| dependency.path.is_some());
@@ -120,7 +121,7 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
         match table.get(krate) {
             None => findings.push(Finding::new(
                 ARCHITECTURE,
-                format!("its table has no row for the crate {krate}"),
+                format!("the dependency table has no row for crate {krate}"),
             )),
             Some(written) if written != uses => findings.push(Finding::new(
                 format!("crates/{krate}/Cargo.toml"),
@@ -136,7 +137,7 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
     for krate in table.keys().filter(|krate| !graph.contains_key(*krate)) {
         findings.push(Finding::new(
             ARCHITECTURE,
-            format!("its table names the crate {krate}, which does not exist"),
+            format!("the dependency table lists crate {krate}, which does not exist"),
         ));
     }
     findings
@@ -182,9 +183,9 @@ mod tests {
         assert_eq!(
             findings,
             [
-                "its table has no row for the crate new",
+                "the dependency table has no row for crate new",
                 "types depends on proto; the table in docs/ARCHITECTURE.md allows -",
-                "its table names the crate proto, which does not exist",
+                "the dependency table lists crate proto, which does not exist",
             ]
         );
         assert_eq!(compare(&table(TEXT), &table(TEXT)), []);

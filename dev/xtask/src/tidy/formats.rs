@@ -1,19 +1,19 @@
-//! Everything that is encoded for the disk is described: each type with an `encode` of its own, in the crates that
-//! write files, must be named in docs/formats.md.
+//! Checks that on-disk formats are documented. In the crates that write files, every type with an
+//! `encode` method must be named in docs/formats.md.
 
 use super::{
     File, Finding,
     lexer::{code_only, without_tests},
 };
 
-/// Where the formats are described.
+/// The document that describes the on-disk formats.
 const FORMATS: &str = "docs/formats.md";
 
-/// Crates that write files.
+/// The crates that write files.
 const CRATES: [&str; 8] =
     ["types", "runtime", "engine", "raft-log", "storage", "scheduler", "raftstore", "txn"];
 
-/// Checks all files.
+/// Reports the encoded types that the format document does not mention.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let formats =
         files.iter().find(|file| file.path == FORMATS).and_then(|file| file.text.as_deref());
@@ -29,7 +29,7 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
                 let place = format!("{}:{line}", file.path);
                 findings.push(Finding::new(
                     place,
-                    format!("{name} is encoded, but `{name}` does not stand in {FORMATS}"),
+                    format!("{name} is encoded, but `{name}` is not documented in {FORMATS}"),
                 ));
             }
         }
@@ -37,7 +37,8 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
     findings
 }
 
-/// The types in whose `impl` block a function `encode` (or `encode_…`, taking `self`) is defined, with its line.
+/// Returns the line number and name of each type that has an `encode`, `encode_to` or `encode_into`
+/// method.
 fn encoded_types(source: &str) -> Vec<(usize, String)> {
     let code = code_only(source);
     let mut types: Vec<(usize, String)> = Vec::new();
@@ -60,7 +61,7 @@ fn encoded_types(source: &str) -> Vec<(usize, String)> {
     types
 }
 
-/// `Name` of `impl<T> Trait for path::Name<T> {`.
+/// Extracts `Name` from a line such as `impl<T> Trait for path::Name<T> {`.
 fn implemented_type(line: &str) -> Option<String> {
     let mut rest = line.strip_prefix("impl")?.trim_start();
     if rest.starts_with('<') {

@@ -1,8 +1,8 @@
-//! Just enough of Rust's lexical rules to tell code from words about code: comments and literals become blanks, so
-//! that a search for a name finds its uses and not its mentions.
+//! A minimal Rust lexer that replaces comments and literals with spaces. A search for an identifier
+//! then matches only code.
 
-/// `source` with every comment, string and character literal replaced by blanks. Line breaks stay, so that line
-/// numbers do.
+/// Returns `source` with every comment, string and character literal replaced by spaces. Newlines
+/// are kept to preserve line numbers.
 pub(crate) fn code_only(source: &str) -> String {
     let mut code = String::with_capacity(source.len());
     let mut rest = source;
@@ -49,10 +49,10 @@ fn block_comment(rest: &str) -> usize {
     rest.len()
 }
 
-/// The length of a raw string at the start of `rest`: `r"…"`, `br#"…"#`.
+/// Returns the length of a raw string at the start of `rest`, such as `r"…"` or `br#"…"#`.
 fn raw_string(rest: &str, previous: Option<char>) -> Option<usize> {
     if previous.is_some_and(|c| c.is_alphanumeric() || c == '_') {
-        return None; // The end of a name.
+        return None; // The `r` is part of an identifier.
     }
     let after = rest
         .strip_prefix('r')
@@ -78,7 +78,7 @@ fn string(rest: &str) -> usize {
     rest.len()
 }
 
-/// The length of a character literal; 1 for the quote of a lifetime.
+/// Returns the length of a character literal, or 1 for the quote that starts a lifetime.
 fn character(rest: &str) -> usize {
     let mut chars = rest.char_indices().skip(1);
     match chars.next() {
@@ -94,8 +94,8 @@ fn character(rest: &str) -> usize {
     }
 }
 
-/// `code` without its tests: everything from the line `#[cfg(test)]` before a `mod` with a body on. Tests stand at
-/// the end of a file here. `code` must come from [`code_only`].
+/// Truncates `code` at the first inline `#[cfg(test)]` module. By convention, tests come last in a
+/// file. `code` must come from [`code_only`].
 pub(crate) fn without_tests(code: &str) -> &str {
     let mut from = 0;
     while let Some(at) = code[from..].find("#[cfg(test)]") {
@@ -111,7 +111,7 @@ pub(crate) fn without_tests(code: &str) -> &str {
     code
 }
 
-/// The names in `code`, with their line numbers.
+/// Iterates over the identifiers in `code` with their line numbers.
 pub(crate) fn names(code: &str) -> impl Iterator<Item = (usize, &str)> {
     code.lines().enumerate().flat_map(|(index, line)| {
         line.split(|c: char| !(c.is_alphanumeric() || c == '_'))

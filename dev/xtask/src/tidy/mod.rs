@@ -1,7 +1,8 @@
-//! Facts about the repository that no compiler checks. Not taste: each can be decided by a program, and each has
-//! cost somebody a day somewhere.
+//! Checks repository conventions that the compiler does not enforce. Every rule is mechanically
+//! decidable and guards against a real mistake. Style is out of scope.
 //!
-//! A rule is a function from the repository to a list of findings, so that rules are tested with planted ones.
+//! Each rule is a function from the repository's files to a list of findings, so rules can be
+//! tested with fake files.
 
 pub(crate) mod dependencies;
 mod formats;
@@ -20,12 +21,12 @@ use anyhow::{Context, bail};
 
 use crate::run::{Executed, capture, limited};
 
-/// One thing that is not as it must be.
+/// A violation of a tidy rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
-    /// The file, from the root, and the line if there is one.
+    /// The file path relative to the workspace root, with the line number if known.
     pub place: String,
-    /// What is wrong, and what to do.
+    /// A description of the problem, and the fix where there is one.
     pub message: String,
 }
 
@@ -35,7 +36,8 @@ impl Finding {
     }
 }
 
-/// A file of the repository: its path from the root, and its text if it is text.
+/// A file in the repository. `path` is relative to the workspace root, and `text` is `None` unless
+/// the file is valid UTF-8.
 #[derive(Clone, Debug)]
 pub(crate) struct File {
     pub path: String,
@@ -44,7 +46,7 @@ pub(crate) struct File {
 }
 
 impl File {
-    /// The lines of its text with their numbers.
+    /// Iterates over the lines of the file with their 1-based numbers.
     pub(crate) fn lines(&self) -> impl Iterator<Item = (usize, &str)> {
         self.text
             .as_deref()
@@ -64,7 +66,8 @@ impl File {
     }
 }
 
-/// Checks everything. Returns how many files were looked at.
+/// Runs all rules and prints the findings. Returns the number of files checked, or an error if
+/// there are findings.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let files = files(root)?;
     let mut findings = sources::check(&files);
@@ -76,12 +79,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         println!("{}: {}", finding.place, finding.message);
     }
     if !findings.is_empty() {
-        bail!("{} findings", findings.len());
+        bail!("found {} tidy violations", findings.len());
     }
-    Ok(Executed::new(files.len() as u64, "files looked at"))
+    Ok(Executed::new(files.len() as u64, "files checked"))
 }
 
-/// Every file that is or would be committed.
+/// Reads all tracked files, and the untracked files that are not ignored.
 fn files(root: &Path) -> anyhow::Result<Vec<File>> {
     let mut command = limited(Duration::from_secs(60), "git");
     command.current_dir(root).args([
@@ -94,7 +97,7 @@ fn files(root: &Path) -> anyhow::Result<Vec<File>> {
     let mut files = Vec::new();
     for path in capture(&mut command)?.split('\0').filter(|path| !path.is_empty()) {
         let full: PathBuf = root.join(path);
-        // Listed but gone: removed and not yet committed.
+        // Skip tracked files whose deletion has not been staged yet.
         let Ok(facts) = fs::symlink_metadata(&full) else { continue };
         if !facts.is_file() {
             continue;

@@ -1,16 +1,19 @@
-//! What the pages name exists: the manual (docs/, the README and its neighbours) and the first page of each crate.
+//! Checks that the files and identifiers referenced in the documentation exist. The checked pages
+//! are docs/, the top-level Markdown files, and each crate's root doc comment.
 //!
-//! How a page names things:
-//! - A file or folder from the root, `crates/raft/src/log.rs`, or from the sources of a crate, `raft/log.rs`. Once a
-//!   crate was named in a line, `log.rs` is enough. Links are relative to their page.
-//! - A function, type or other item by its crate or type, `raft::Node` or `Node::step`, or right behind the file that
-//!   defines it: `raft/log.rs` `push`, `merge`.
-//! - Any other name, such as `RegionEpoch` or `max_ts`, if somebody's code has the word.
+//! A page can use these kinds of reference:
+//! - A file or directory, relative to the workspace root (`crates/raft/src/log.rs`) or to a crate's
+//!   sources (`raft/log.rs`). After a crate has been named on a line, `log.rs` is enough. Links are
+//!   relative to their page.
+//! - An item qualified by its crate or type (`raft::Node`, `Node::step`), or placed directly after
+//!   the file that defines it (`raft/log.rs` `push`, `merge`).
+//! - Any other identifier, such as `RegionEpoch` or `max_ts`, which must appear somewhere in the
+//!   code.
 //!
-//! Comments elsewhere are free, but a page of docs/ that one sends its reader to must be there.
+//! In other comments, only references to files under docs/ are checked.
 //!
-//! A name of something else, another product's function for instance, stands without backticks. Examples between
-//! fences are not looked at: programs and transcripts have tests of their own.
+//! Write external names, such as another product's functions, without backticks. Fenced code blocks
+//! are not checked, because examples and transcripts have their own tests.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -19,20 +22,20 @@ use super::{
     lexer::{code_only, names},
 };
 
-/// Folders whose files are named from the root on.
+/// The top-level directories that can start a path relative to the workspace root.
 const FOLDERS: [&str; 6] = [".ci", "crates", "dev", "docs", "proto", "tests"];
 
 /// The directories that hold crates.
 const CRATE_ROOTS: [&str; 2] = ["crates/", "dev/"];
 
-/// What names of files end with here. `put.md` is a file and `storage.engine` is not.
+/// The extensions that mark a name as a file. They distinguish `put.md` from `storage.engine`.
 const ENDINGS: [&str; 6] = [".md", ".proto", ".py", ".rs", ".sh", ".toml"];
 
-/// Words behind which an item has its name.
+/// The keywords that precede the name in an item definition.
 const DEFINE: [&str; 9] =
     ["const", "enum", "fn", "macro_rules", "mod", "static", "struct", "trait", "type"];
 
-/// Checks all pages, and comments that name one.
+/// Checks the references in all pages, and the docs/ paths in other comments.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let sources = Sources::new(files);
     let mut findings = Vec::new();
@@ -70,13 +73,14 @@ fn is_page(path: &str) -> bool {
     is_crate_page || path.ends_with(".md") && (path.starts_with("docs/") || !path.contains('/'))
 }
 
-/// What exists.
+/// An index of the repository's files and identifiers.
 struct Sources<'a> {
-    /// Paths of all files.
+    /// The paths of all files.
     paths: Vec<&'a str>,
-    /// What each file of Rust defines, by its path.
+    /// The names defined in each Rust file, by path.
     defined: BTreeMap<&'a str, HashSet<String>>,
-    /// Every word of code, literals included: settings and variables of the environment are there as texts.
+    /// Every word in the code. String literals are included, because settings and environment
+    /// variables appear in them.
     words: HashSet<&'a str>,
 }
 
@@ -96,10 +100,10 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// What a line names and nobody has.
+    /// Returns a message for each dangling reference in `line`.
     fn check_line(&self, page: &str, line: &str) -> Vec<String> {
         let mut missing = self.check_links(page, line);
-        // Where a name right behind them is defined.
+        // The paths named most recently. An identifier directly after them must be defined there.
         let mut place: Vec<String> = Vec::new();
         let mut krate = crate_of(page);
         for (index, part) in line.split('`').enumerate() {
@@ -126,7 +130,7 @@ impl<'a> Sources<'a> {
     fn check_links(&self, page: &str, line: &str) -> Vec<String> {
         let mut missing = Vec::new();
         if page.ends_with(".rs") {
-            return missing; // rustdoc checks them.
+            return missing; // rustdoc already checks links in Rust files.
         }
         for link in line.split("](").skip(1) {
             let target = link.split([')', '#']).next().unwrap_or_default();
@@ -147,10 +151,10 @@ impl<'a> Sources<'a> {
         missing
     }
 
-    /// Whether a quoted text is meant to be a file or folder of ours.
+    /// Returns true if the text in backticks looks like a path in this repository.
     fn is_path(&self, quoted: &str) -> bool {
         let is_plain = quoted.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-        // `crates/X/src`: any crate.
+        // A single-letter component is a placeholder, as in `crates/X/src`.
         let is_pattern = quoted.split('/').any(|part| part.len() == 1 && part != ".");
         let begins_with_crate = quoted
             .split_once('/')
@@ -163,20 +167,21 @@ impl<'a> Sources<'a> {
         self.crate_dir(name).is_some()
     }
 
-    /// The directory of a library crate, named as in Cargo or as in Rust.
+    /// Returns the directory of a library crate. `name` may use hyphens or underscores.
     fn crate_dir(&self, name: &str) -> Option<String> {
         let mut dirs = CRATE_ROOTS.iter().map(|root| format!("{root}{}", name.replace('_', "-")));
         dirs.find(|dir| self.defined.contains_key(format!("{dir}/src/lib.rs").as_str()))
     }
 
-    /// Whether there is a file or folder at the path.
+    /// Checks that a file or directory exists at `path`.
     fn has(&self, path: &str) -> Result<(), String> {
         let path = path.trim_end_matches('/');
         let found = self.paths.iter().any(|file| is_at(file, path));
-        if found { Ok(()) } else { Err(format!("there is no {path}")) }
+        if found { Ok(()) } else { Err(format!("{path} does not exist")) }
     }
 
-    /// The whole paths of what may be meant: a file or folder is named from the root, from its crate, or by its end.
+    /// Resolves a path reference to the matching full paths. The reference may be relative to the
+    /// root, relative to a crate, or a path suffix.
     fn find(&self, quoted: &str, krate: Option<&str>) -> Result<Vec<String>, String> {
         let quoted = quoted.trim_end_matches('/');
         if self.has(quoted).is_ok() {
@@ -189,7 +194,7 @@ impl<'a> Sources<'a> {
         if let Some((krate, rest)) =
             quoted.split_once('/').filter(|(krate, _)| self.is_crate(krate))
         {
-            return in_crate(krate, rest).ok_or_else(|| format!("there is no {rest} in {krate}"));
+            return in_crate(krate, rest).ok_or_else(|| format!("{rest} does not exist in crate {krate}"));
         }
         if let Some(found) = krate.and_then(|krate| in_crate(krate, quoted)) {
             return Ok(found);
@@ -197,10 +202,11 @@ impl<'a> Sources<'a> {
         let end = format!("/{quoted}");
         let found = self.paths.iter().filter(|path| path.ends_with(&end));
         let found: Vec<String> = found.map(|path| (*path).to_owned()).collect();
-        if found.is_empty() { Err(format!("there is no {quoted}")) } else { Ok(found) }
+        if found.is_empty() { Err(format!("{quoted} does not exist")) } else { Ok(found) }
     }
 
-    /// Whether the item is defined where it is said to be.
+    /// Checks that the item `path` exists. If `scope` is not empty, an item without a crate prefix
+    /// must be defined under one of its paths.
     fn check_name(&self, path: &[&str], place: &[String]) -> Result<(), String> {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return Ok(()) };
         let is_defined = |folder: &str, name: &str| {
@@ -210,24 +216,24 @@ impl<'a> Sources<'a> {
         let is_from_crate = 1 < path.len() && self.is_crate(first);
         if !place.is_empty() && !is_from_crate {
             let found = place.iter().any(|place| is_defined(place, last));
-            let missing = || format!("there is no {last} in {}", place.join(" or "));
+            let missing = || format!("{last} is not defined in {}", place.join(" or "));
             return if found { Ok(()) } else { Err(missing()) };
         }
         if path.len() == 1 {
             let is_plain = !first.contains('_') && !is_camel_case(first);
             let found = is_plain || self.words.contains(first);
-            return if found { Ok(()) } else { Err(format!("no code has the name {first}")) };
+            return if found { Ok(()) } else { Err(format!("{first} does not appear in the code")) };
         }
         if let Some(folder) = self.crate_dir(first) {
             let missing = path[1..].iter().find(|name| !is_defined(&folder, name));
-            return missing.map_or(Ok(()), |name| Err(format!("there is no {name} in {folder}")));
+            return missing.map_or(Ok(()), |name| Err(format!("{name} is not defined in {folder}")));
         }
         if !first.starts_with(|c: char| c.is_ascii_uppercase()) {
-            return Ok(()); // A library.
+            return Ok(()); // Assume that the path belongs to an external crate.
         }
         let mut crates = self.paths.iter().filter_map(|path| path.strip_suffix("/Cargo.toml"));
         let found = crates.any(|folder| path.iter().all(|name| is_defined(folder, name)));
-        if found { Ok(()) } else { Err(format!("no crate has {}", path.join("::"))) }
+        if found { Ok(()) } else { Err(format!("no crate defines {}", path.join("::"))) }
     }
 }
 
@@ -235,7 +241,7 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
-/// Files that a text names from the root on, without backticks.
+/// Extracts the root-relative file paths from text outside backticks.
 fn paths_in(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c.is_whitespace() || "()|,;".contains(c))
         .map(|word| word.trim_end_matches(['.', ':']))
@@ -246,7 +252,7 @@ fn is_from_root(path: &str) -> bool {
     path.split_once('/').is_some_and(|(folder, _)| FOLDERS.contains(&folder))
 }
 
-/// Whether the file is at the path, or in the folder of that name.
+/// Returns true if `file` equals `path` or is inside the directory `path`.
 fn is_at(file: &str, path: &str) -> bool {
     file.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -260,7 +266,8 @@ fn crate_of(path: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// The parts of a name like `Node::step`, `raft::Node` or `max_ts`; nothing if the text is something else.
+/// Splits an identifier such as `Node::step`, `raft::Node` or `max_ts` into its segments. Returns
+/// `None` for any other text.
 fn name(quoted: &str) -> Option<Vec<&str>> {
     let quoted = quoted.strip_suffix("()").unwrap_or(quoted);
     let parts: Vec<&str> = quoted.split("::").collect();
@@ -281,7 +288,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     names(line).map(|(_, name)| name)
 }
 
-/// The items, fields and variants that code defines, and functions that a row `name: …` of a macro makes.
+/// Returns the names of the items, fields and variants defined in `code`. This includes functions
+/// generated from `name: …` rows in a macro call.
 fn definitions(code: &str) -> HashSet<String> {
     let mut defined = HashSet::new();
     for line in code.lines() {
@@ -361,21 +369,21 @@ mod tests {
     #[test]
     fn what_does_not_exist_is_reported() {
         for (line, message) in [
-            ("`storage/raw.rs` `get`", "there is no get in crates/storage/src/raw.rs"),
-            ("`storage/raw.rs` `put` → `write`", "there is no write in crates/storage/src/raw.rs"),
-            ("`storage/gone.rs`", "there is no gone.rs in storage"),
-            ("`gone.rs`", "there is no gone.rs"),
+            ("`storage/raw.rs` `get`", "get is not defined in crates/storage/src/raw.rs"),
+            ("`storage/raw.rs` `put` → `write`", "write is not defined in crates/storage/src/raw.rs"),
+            ("`storage/gone.rs`", "gone.rs does not exist in crate storage"),
+            ("`gone.rs`", "gone.rs does not exist"),
             (
                 "`mod.rs` `get`",
-                "there is no get in crates/storage/src/mod.rs or crates/server/src/mod.rs",
+                "get is not defined in crates/storage/src/mod.rs or crates/server/src/mod.rs",
             ),
-            ("see docs/gone.md.", "there is no docs/gone.md"),
-            ("`crates/gone`", "there is no crates/gone"),
-            ("[gone](gone.md)", "there is no docs/walks/gone.md"),
-            ("`storage::Gone`", "there is no Gone in crates/storage"),
-            ("`Checks::raw_get`", "no crate has Checks::raw_get"),
-            ("`min_ts`", "no code has the name min_ts"),
-            ("`RawPut`", "no code has the name RawPut"),
+            ("see docs/gone.md.", "docs/gone.md does not exist"),
+            ("`crates/gone`", "crates/gone does not exist"),
+            ("[gone](gone.md)", "docs/walks/gone.md does not exist"),
+            ("`storage::Gone`", "Gone is not defined in crates/storage"),
+            ("`Checks::raw_get`", "no crate defines Checks::raw_get"),
+            ("`min_ts`", "min_ts does not appear in the code"),
+            ("`RawPut`", "RawPut does not appear in the code"),
         ] {
             assert_eq!(messages(line), [message], "{line}");
         }
@@ -396,7 +404,7 @@ mod tests {
         let code = "//! Storage.\n/// See docs/gone.md, README.md and crates/gone.rs.\nfn f(_: docs/a.md) {}";
         assert_eq!(
             messages_on("crates/storage/src/a.rs", code),
-            ["crates/storage/src/a.rs:2 there is no docs/gone.md"]
+            ["crates/storage/src/a.rs:2 docs/gone.md does not exist"]
         );
     }
 
@@ -406,7 +414,7 @@ mod tests {
             "//! See `raw.rs` and `gone.rs`.\n//! ```\n//! `gone.rs`\n//! ```\n\n/// `gone.rs`";
         assert_eq!(
             messages_on("crates/storage/src/lib.rs", page),
-            ["crates/storage/src/lib.rs:1 there is no gone.rs"]
+            ["crates/storage/src/lib.rs:1 gone.rs does not exist"]
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Facts about what the product is built from: none of our testing features is in it, and no library that sits on
-//! the way of a request is in it twice.
+//! Checks the dependency tree of the tinykv binary. No test-only feature may be enabled, and no
+//! library on the request path may appear in two versions.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -8,14 +8,15 @@ use anyhow::ensure;
 use super::{File, Finding};
 use crate::run::{capture, cargo};
 
-/// Features that exist for tests. They must not reach the product.
+/// The test-only features, which must not be enabled in the tinykv binary.
 const TEST_FEATURES: [&str; 3] = ["testing", "sim", "mutants"];
 
-/// Libraries of which one version is enough: two of them are two stacks of code on the way of one request.
+/// The libraries on the request path. A second version of any of them would duplicate part of the
+/// network stack.
 const ONE_VERSION: [&str; 9] =
     ["axum", "bytes", "h2", "http", "hyper", "prost", "rustls", "tokio", "tonic"];
 
-/// Checks the product's dependencies.
+/// Checks the enabled features and the locked versions of tinykv's dependencies.
 pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for features in ["default", "default,rocksdb"] {
@@ -32,20 +33,22 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
             "none",
         ]);
         let tree = capture(&mut command)?;
-        ensure!(tree.lines().count() > 50, "cargo tree speaks another format");
+        ensure!(tree.lines().count() > 50, "unexpected output format from cargo tree");
         findings.extend(test_features(&tree));
     }
     let lock =
         files.iter().find(|file| file.path == "Cargo.lock").and_then(|file| file.text.as_deref());
     match lock {
         Some(lock) => findings.extend(versions(lock)),
-        None => findings.push(Finding::new("Cargo.lock", "is missing")),
+        None => findings.push(Finding::new("Cargo.lock", "the file is missing")),
     }
     findings.dedup();
     Ok(findings)
 }
 
-/// Lines are `name v1.2.3 (path)` or `name feature "x"`. Only our own crates count: others may call a feature `sim`.
+/// Finds test-only features in `cargo tree` output, whose lines are `name v1.2.3 (path)` or
+/// `name feature "x"`. Only workspace crates are checked, because external crates may use the same
+/// feature names.
 fn test_features(tree: &str) -> Vec<Finding> {
     let ours: Vec<&str> = tree
         .lines()
@@ -64,7 +67,7 @@ fn test_features(tree: &str) -> Vec<Finding> {
         if ours.contains(&krate) && TEST_FEATURES.contains(&feature) {
             findings.push(Finding::new(
                 format!("crates/{krate}"),
-                format!("its feature {feature} is compiled into the product"),
+                format!("test-only feature {feature} is enabled in the tinykv binary"),
             ));
         }
     }
@@ -88,7 +91,7 @@ fn versions(lock: &str) -> Vec<Finding> {
         .map(|(name, versions)| {
             Finding::new(
                 "Cargo.lock",
-                format!("{name} is there in versions {}", versions.join(", ")),
+                format!("{name} is locked at multiple versions: {}", versions.join(", ")),
             )
         })
         .collect()
@@ -105,7 +108,7 @@ mod tests {
         let findings = test_features(tree);
         assert_eq!(
             findings,
-            [Finding::new("crates/engine", "its feature testing is compiled into the product")]
+            [Finding::new("crates/engine", "test-only feature testing is enabled in the tinykv binary")]
         );
     }
 
@@ -115,7 +118,7 @@ mod tests {
                     [[package]]\nname = \"syn\"\nversion = \"1.0.0\"\n[[package]]\nname = \"syn\"\nversion = \"2.0.0\"\n";
         assert_eq!(
             versions(lock),
-            [Finding::new("Cargo.lock", "tonic is there in versions 0.13.0, 0.14.0")]
+            [Finding::new("Cargo.lock", "tonic is locked at multiple versions: 0.13.0, 0.14.0")]
         );
     }
 }

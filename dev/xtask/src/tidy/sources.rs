@@ -1,18 +1,19 @@
-//! Facts about single files: first lines, sizes, notes to ourselves, purity of cores, unsafe code, machine paths.
+//! Per-file checks: header comments, file size, to-do markers, I/O in cores, unsafe code, and
+//! machine-specific paths.
 
 use super::{
     File, Finding,
     lexer::{code_only, names, without_tests},
 };
 
-/// No file is larger.
+/// The maximum size of a file in the repository.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Crates whose files are cores, unless they lie in a folder `shell`.
+/// The crates whose modules are cores (pure state machines), except for those under `shell`.
 const CORE_CRATES: [&str; 8] =
     ["backup", "client", "raft", "raftstore", "scheduler", "storage", "store-control", "txn"];
 
-/// What a core must not name: it waits for nothing, starts nothing and asks nobody for the time.
+/// The identifiers forbidden in cores. A core must not block, spawn tasks or read the clock.
 const NOT_IN_CORES: [&str; 16] = [
     "async",
     "await",
@@ -32,14 +33,14 @@ const NOT_IN_CORES: [&str; 16] = [
     "tonic",
 ];
 
-/// Crates that may contain unsafe code.
+/// The crates that may contain unsafe code.
 const UNSAFE_CRATES: [&str; 3] = ["allocator", "engine", "runtime"];
 
-/// Folders that exist on somebody's machine. Spelled in two parts, so that this file does not contain them.
+/// Machine-specific path prefixes. Each is split in two, so that this file passes its own check.
 const MACHINE_PATHS: [&str; 4] =
     [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
 
-/// Checks all files.
+/// Runs the per-file checks on all files.
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     files.iter().flat_map(check_file).collect()
 }
@@ -49,7 +50,7 @@ fn check_file(file: &File) -> Vec<Finding> {
     if file.bytes > FILE_BYTES_MAX {
         findings.push(Finding::new(
             &file.path,
-            format!("has {} bytes, at most {FILE_BYTES_MAX} are fine", file.bytes),
+            format!("the file has {} bytes, which exceeds the limit of {FILE_BYTES_MAX}", file.bytes),
         ));
     }
     first_line(file, &mut findings);
@@ -67,18 +68,18 @@ fn first_line(file: &File, findings: &mut Vec<Finding>) {
     let first = file.text.as_deref().unwrap_or_default().lines().next().unwrap_or_default();
     if file.is_rust() && !first.starts_with("//!") {
         findings
-            .push(Finding::new(&file.path, "does not begin with //!, which says what the file is"));
+            .push(Finding::new(&file.path, "the file does not begin with //! and a module description"));
     }
     let in_golden = file.path.split('/').any(|folder| folder == "golden");
     if in_golden && !file.is_rust() && !first.starts_with('#') {
         findings.push(Finding::new(
             &file.path,
-            "does not begin with #, which says the property that it shows",
+            "the file does not begin with # and the property that it tests",
         ));
     }
 }
 
-/// A note without an issue is a wish: nobody will ever find it.
+/// Requires every to-do marker to reference an issue, so that the work is tracked.
 fn notes(file: &File, findings: &mut Vec<Finding>) {
     for (number, line) in file.lines() {
         for note in [concat!("TO", "DO"), concat!("FIX", "ME")] {
@@ -112,7 +113,7 @@ fn machine_paths(file: &File, findings: &mut Vec<Finding>) {
             if line.match_indices(path).any(|(at, _)| is_start(at)) {
                 findings.push(Finding::new(
                     format!("{}:{number}", file.path),
-                    format!("names {path}…, a folder of one machine"),
+                    format!("machine-specific path {path}…"),
                 ));
             }
         }
@@ -131,7 +132,7 @@ fn unsafe_code(file: &File, code: &str, findings: &mut Vec<Finding>) {
     for (number, _) in names(code).filter(|(_, name)| *name == "unsafe") {
         findings.push(Finding::new(
             format!("{}:{number}", file.path),
-            "unsafe code outside of allocator, engine and runtime",
+            "unsafe code outside the allocator, engine and runtime crates",
         ));
     }
     let is_root = file.path.ends_with("/src/lib.rs")
@@ -140,7 +141,7 @@ fn unsafe_code(file: &File, code: &str, findings: &mut Vec<Finding>) {
     if is_root && !code.contains("#![forbid(unsafe_code)]") {
         findings.push(Finding::new(
             &file.path,
-            "is the root of a crate without #![forbid(unsafe_code)]",
+            "crate root without #![forbid(unsafe_code)]",
         ));
     }
 }
@@ -161,7 +162,7 @@ fn core(file: &File, code: &str, findings: &mut Vec<Finding>) {
     {
         let place = format!("{}:{number}", file.path);
         findings
-            .push(Finding::new(place, format!("a core names `{name}`; only files in shell/ may")));
+            .push(Finding::new(place, format!("a core uses `{name}`, which is only allowed under shell/")));
     }
 }
 
@@ -191,15 +192,15 @@ mod tests {
             concat!("docs/a.md:2 TO", "DO without an issue"),
         );
         assert_finds("docs/a.md", concat!("TO", "DO(#)"), "without an issue");
-        assert_finds("docs/a.md", concat!("see /ro", "ot/x"), "a folder of one machine");
+        assert_finds("docs/a.md", concat!("see /ro", "ot/x"), "machine-specific path");
         assert_finds("crates/types/src/a.rs", "//! A\nunsafe {}", "a.rs:2 unsafe code");
         assert_finds("crates/types/src/lib.rs", "//! A\n", "without #![forbid(unsafe_code)]");
         assert_finds(
             "crates/storage/src/a.rs",
             "//! A\nasync fn f() {}",
-            "a.rs:2 a core names `async`",
+            "a.rs:2 a core uses `async`",
         );
-        assert_finds("crates/storage/src/a.rs", "//! A\nuse std::thread;", "a core names `thread`");
+        assert_finds("crates/storage/src/a.rs", "//! A\nuse std::thread;", "a core uses `thread`");
         let large = File { bytes: FILE_BYTES_MAX + 1, ..File::fake("docs/a.md", "") };
         assert!(check(&[large])[0].message.contains("bytes"));
     }
