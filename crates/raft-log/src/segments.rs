@@ -69,7 +69,7 @@ impl SegmentFile {
 
     pub(crate) fn read(&self, bytes: &mut [u8], offset: u64) -> engine::Result<()> {
         let read = self.file.read_exact_at(bytes, offset);
-        read.map_err(|error| io_error("read of the raft log", &self.path, error))
+        read.map_err(|error| io_error("stat of a raft log file", &self.path, error))
     }
 
     pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> engine::Result<()> {

@@ -289,7 +289,7 @@ impl<'a> Orders<'a> {
                 }
                 State::Open if gone.is_some() && 0 < kept => {
                     let details = what("was only partially applied");
-                    self.anomaly("a transaction is atomic", details);
+                    self.anomaly("transactions are atomic", details);
                 }
                 State::Open if gone.is_some() && was_seen => {
                     let details = what("was observed, but its writes are missing");

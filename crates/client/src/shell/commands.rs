@@ -188,7 +188,7 @@ async fn exchange(
     waiting: &mut Vec<Waiting>,
     under_way: &mut UnderWay,
 ) -> Status {
-    let closed = || Status::unavailable("the store closed the stream");
+    let closed = || Status::unavailable("store closed the stream");
     let (outgoing, messages) = mpsc::channel(1);
     // Some servers send the response headers only with their first response, so queue a message
     // before opening the stream.

@@ -657,7 +657,7 @@ impl Scheduler {
                         Ok(_) if self.api_mode().is_some() => return Ok(()),
                         Ok(_) => Error::Scheduler {
                             code: Code::NotBootstrapped,
-                            message: "the cluster has no store yet".to_owned(),
+                            message: "cluster is not bootstrapped".to_owned(),
                         },
                         Err(error) if error.is_retryable() => error,
                         Err(error) => return Err(error),

@@ -325,7 +325,7 @@ impl<M: Machine, W: Waiter<M::Answer>> Poll<M, W> {
     fn refuse(&mut self, mail: VecDeque<Mail<M::Answer, W>>) {
         for mail in mail {
             if let Mail::Request(Wanted { waiter: Some(waiter), .. }) = mail {
-                let reason = "the store has stopped".to_owned();
+                let reason = "remote store stopped".to_owned();
                 let retry_after = limits::RETRY_STOPPED_AFTER;
                 let error = RegionError::ServerIsBusy { reason, retry_after };
                 self.wake(waiter.answer(Err(error)));

@@ -151,12 +151,12 @@ async fn who_has_no_certificate_of_the_authority_is_refused_and_hears_why() {
         (
             Some(CertificateFiles { ca, ..CertificateFiles::default() }),
             Code::CertificateRefused,
-            "asks for a certificate, and got none",
+            "server requires a client certificate, but none was provided",
         ),
         (
             Some(foreign),
             Code::CertificateRefused,
-            "refuses this certificate: it is of another authority, or an intermediate",
+            "peer rejected the local certificate: it was issued by an untrusted CA, or an intermediate",
         ),
         (
             Some(ours.issue("late", Purpose::Client, yesterday)),

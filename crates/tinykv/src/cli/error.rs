@@ -334,7 +334,7 @@ mod tests {
     fn several_reports_are_shown_together() {
         let error =
             CliError::new(Code::UnknownSetting, "tinykv.toml:7:1 unknown setting server.adr")
-                .with_cause("The name is not one of this version's settings.")
+                .with_cause("The configuration file, an environment variable or a flag names a setting that this version of tinykv does not have.")
                 .with_remedy("server.addr")
                 .and(CliError::new(Code::InvalidSetting, "tinykv.toml:9:8 log.level is \"loud\""));
         assert_eq!(error.exit(), Exit::Config);

@@ -104,7 +104,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     let (code, _, stderr) =
         output(TINYKV, folder, &["get", "hello", "-e", endpoint, "--ca", "tls/ca.pem"]);
     assert_eq!(code, 7);
-    assert!(stderr.contains("asks for a certificate, and got none"), "{stderr}");
+    assert!(stderr.contains("server requires a client certificate, but none was provided"), "{stderr}");
     let (code, _, stderr) =
         output(TINYKV, folder, &["get", "hello", "-e", endpoint, "--cert", "tls/app.pem"]);
     assert_eq!(code, 3);

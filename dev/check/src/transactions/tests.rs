@@ -138,7 +138,7 @@ fn half_a_transaction_is_an_anomaly() {
     tale.happens(half, &[A]);
     let judgement = tale.judge();
     assert_eq!(judgement.lost, []);
-    finds(&judgement.anomalies, "a transaction is atomic");
+    finds(&judgement.anomalies, "transactions are atomic");
 }
 
 #[test]

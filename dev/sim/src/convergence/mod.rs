@@ -31,11 +31,11 @@ use crate::{
 
 /// Coverage probes that a batch of seeds must hit.
 const MARKS: &[&str] = &[
-    "a leader that loses its vote is found in a joint state",
-    "an operator ends because its region was split",
-    "an operator ends because somebody else changed the peers",
-    "an operator takes too long",
-    "a removal waits for a majority",
+    "the leader is a demoting voter in a joint configuration",
+    "an operator is cancelled by a region split",
+    "an operator is cancelled by an unrelated conf change",
+    "an operator times out",
+    "a peer removal waits for a healthy quorum",
 ];
 
 /// A standalone scheduler process.

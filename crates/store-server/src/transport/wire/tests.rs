@@ -271,7 +271,7 @@ fn what_no_store_says_is_refused() {
         with(|message| {
             message.body = Some(store_message::Body::Raft(wire::RaftMessage::default()));
         }),
-        "body of a Raft message",
+        "Raft message body",
     );
     let raft = |body| {
         let mut message = good();
@@ -283,12 +283,12 @@ fn what_no_store_says_is_refused() {
         raft_message::Body::Append(wire::Append { entries: vec![entry], ..wire::Append::default() })
     };
     let kind = wire::Entry { kind: 2, ..wire::Entry::default() };
-    assert_refused(raft(append(kind)), "kind of an entry");
+    assert_refused(raft(append(kind)), "Raft entry kind");
     let data = Bytes::from(vec![0; limits::ENTRY_BYTES_MAX + 1]);
     let large = wire::Entry { data, ..wire::Entry::default() };
-    assert_refused(raft(append(large)), "length of an entry");
+    assert_refused(raft(append(large)), "Raft entry length");
     let snapshot = raft_message::Body::Snapshot(wire::RaftSnapshot::default());
-    assert_refused(raft(snapshot), "members of a snapshot");
+    assert_refused(raft(snapshot), "snapshot conf state");
     let mut region = good();
     if let Some(store_message::Body::Gone(gone)) = &mut region.body {
         gone.region.as_mut().unwrap().peers[0].role = -1;

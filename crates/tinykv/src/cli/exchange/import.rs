@@ -241,7 +241,7 @@ impl Limits {
         let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
         let expires = pair.expire_at_ms.is_some();
         let (code, reason) = if pair.key.is_empty() && self.api != ApiMode::V2 {
-            (Code::InvalidRequest, "the key is empty".to_owned())
+            (Code::InvalidRequest, "key must not be empty".to_owned())
         } else if key_max < pair.key.len() {
             (Code::KeyTooLarge, too_long("key", pair.key.len(), key_max))
         } else if limits::VALUE_BYTES_MAX < pair.value.len() {
